@@ -6,6 +6,7 @@ import click
 
 from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
+from waypost._cli.rollout import CHECK_VARIABLE, NOTIFY_VARIABLE
 from waypost._cli.serve.config import FILE
 from waypost._client.connect import ADDRESS_VARIABLE, TRAFFIC_VARIABLE
 from waypost._client.core import ZONE_VARIABLE
@@ -34,6 +35,8 @@ VARIABLES = {
         "`0`, `false`, `no` or `off` stops all traffic reports, which rollouts depend on.",
     ),
     "WAYPOST_HTTP": ("", "An HTTP address for `waypost snapshot save`, if `WAYPOST` is not set."),
+    CHECK_VARIABLE: ("", "The `--check-url` of `waypost rollout`, which may contain a secret."),
+    NOTIFY_VARIABLE: ("", "The `--notify-url` of `waypost rollout`, which may contain a secret."),
     "XDG_CACHE_HOME": (
         "`~/.cache`",
         "Clients keep the last known instances in the subdirectory `waypost`.",

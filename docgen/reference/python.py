@@ -62,10 +62,11 @@ PAGES = {
         "Values",
         "The data that the client accepts and returns.",
         "Instance Record Change ResolveResult ServiceList ServiceSummary Drained Checked "
-        "CheckState LoadReport Choice Candidate Split SplitList Rollout InstanceOverride "
+        "CheckState LoadReport Choice Candidate Split SplitList Rollout RolloutPlan "
+        "RolloutStatus RolloutList VersionFigures InstanceOverride "
         "OverrideList NodeStatus NodeProblem SiteStatus Build Description description_of "
         "DescriptionKind AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
-        "OverrideField PolicyName RegistrationState RolloutState Severity Source",
+        "OverrideField PolicyName RegistrationState RolloutState Severity Source TrafficSource",
         "model",
     ),
     "exceptions": Page(

@@ -20,7 +20,10 @@ from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, description_
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.overrides import InstanceOverride, OverrideList
 from waypost._protocol.problems import NodeProblem, Severity
+from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.rollouts import RolloutList, RolloutStatus, VersionFigures
 from waypost._protocol.routing import Rollout, RolloutState, Split, SplitList
+from waypost._protocol.traffic import TrafficSource
 from waypost._protocol.versions import Build
 from waypost._protocol.wire import (
     Checked,
@@ -135,7 +138,10 @@ __all__ = [
     "RequestOptions",
     "ResolveResult",
     "Rollout",
+    "RolloutList",
+    "RolloutPlan",
     "RolloutState",
+    "RolloutStatus",
     "Service",
     "ServiceCall",
     "ServiceConsumer",
@@ -153,6 +159,7 @@ __all__ = [
     "TokenExpired",
     "TooOld",
     "TooStale",
+    "TrafficSource",
     "Unauthenticated",
     "Unavailable",
     "UnknownCheck",
@@ -162,6 +169,7 @@ __all__ = [
     "UnknownRollout",
     "UnknownService",
     "UnknownSession",
+    "VersionFigures",
     "Watch",
     "WaypostError",
     "connect",

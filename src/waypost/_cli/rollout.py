@@ -2,38 +2,33 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
-from waypost._cli.options import duration
+from waypost._cli.options import Word, duration, with_options
 from waypost._cli.output import styled
-from waypost._cli.split import healthy_by_version
-from waypost._cli.terminal import warn
-from waypost._client.registry import core_of
+from waypost._cli.terminal import echo, warn
+from waypost._client.rollouts import follow
 from waypost._protocol.durations import format_duration
 from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import (
-    RolloutAction,
-    RolloutRequest,
-    RolloutStatus,
-    VersionFigures,
-)
+from waypost._protocol.rollouts import RolloutStatus, VersionFigures
 from waypost._protocol.traffic import sources_text
-from waypost.errors import UnknownRollout, WaypostError
+from waypost.errors import Invalid
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
+    from rich.live import Live
+    from rich.text import Text
 
-POLL_S: Final = 1.0
-"""The interval between status requests. Nodes decide at the same interval."""
-OUTAGE_S_MAX: Final = 300.0
-"""How long to keep following a rollout without a response. This outlasts a cluster's restart."""
+CHECK_VARIABLE: Final = "WAYPOST_CHECK_URL"
+NOTIFY_VARIABLE: Final = "WAYPOST_NOTIFY_URL"
+_PLAN: Final = RolloutPlan()
 _REPEAT_S: Final = 30.0
 """The longest pause between two lines in a pipe, so that a pipeline's log shows progress."""
 _BAR_CELLS: Final = 30
@@ -73,56 +68,143 @@ def _percentages(text: str) -> tuple[float, ...]:
         ) from None
 
 
+def _number(unit: str, example: str) -> Callable[[str], float]:
+    """Return a parser for a number that may end with a unit."""
+
+    def number(text: str) -> float:
+        try:
+            return float(str(text).removesuffix(unit))
+        except ValueError:
+            raise click.BadParameter(f"{text!r} is not a number. Write {example}.") from None
+
+    return number
+
+
+_plan_options: Final = with_options(
+    click.option(
+        "--steps",
+        type=_percentages,
+        default=",".join(f"{step:g}" for step in _PLAN.steps),
+        show_default=True,
+        metavar="PERCENTAGES",
+        help="The new version's share of the calls in each step. 100 is held at 95 first.",
+    ),
+    click.option(
+        "--hold",
+        type=duration,
+        default=f"{_PLAN.hold_ms // 60_000}m",
+        show_default=True,
+        metavar="DURATION",
+        help="How long the new version must be healthy and observed in each step.",
+    ),
+    click.option(
+        "--instances",
+        type=click.IntRange(min=1),
+        metavar="COUNT",
+        help="The healthy instances that the new version needs for all calls. Each step waits for "
+        "its share of them. Defaults to the old version's number of instances.",
+    ),
+    click.option(
+        "--max-error-increase",
+        type=_number("%", "percentage points, such as 2%"),
+        default=f"{_PLAN.max_error_increase:g}%",
+        show_default=True,
+        metavar="PERCENT",
+        help="The percentage points by which the error rate may exceed 1.25 times the old "
+        "version's.",
+    ),
+    click.option(
+        "--max-slowdown",
+        type=_number("x", "a factor, such as 1.5x"),
+        default=f"{_PLAN.max_slowdown:g}x",
+        show_default=True,
+        metavar="FACTOR",
+        help="The factor by which the latency may exceed the old version's.",
+    ),
+    click.option(
+        "--warm-up",
+        type=duration,
+        default=f"{_PLAN.warm_up_ms // 1000}s",
+        show_default=True,
+        metavar="DURATION",
+        help="How long to ignore the latency of each new instance. Its errors still count.",
+    ),
+    click.option(
+        "--stall-timeout",
+        type=duration,
+        default=f"{_PLAN.stall_timeout_ms // 1000}s",
+        show_default=True,
+        metavar="DURATION",
+        help="Fail if the new version has no healthy instance, or no reported calls, for this "
+        "long.",
+    ),
+    click.option(
+        "--deadline",
+        type=duration,
+        metavar="DURATION",
+        help="Fail if the rollout takes longer. Defaults to about an hour more than the holds and "
+        "the warm-up.",
+    ),
+    click.option(
+        "--on-failure",
+        type=Word(["rollback", "pause"]),
+        default=_PLAN.on_failure,
+        show_default=True,
+        help="Return the calls to the old version, or keep the split and wait for an operator.",
+    ),
+    click.option(
+        "--witness",
+        "witnesses",
+        multiple=True,
+        metavar="NAME",
+        help="Among the consumers, believe only this identity, or the logins of @RULE. Repeatable.",
+    ),
+    click.option(
+        "--check-url",
+        envvar=CHECK_VARIABLE,
+        default="",
+        metavar="URL",
+        help="A webhook that must respond with a 2xx status before each further step. "
+        f"[env: {CHECK_VARIABLE}]",
+    ),
+    click.option(
+        "--notify-url",
+        envvar=NOTIFY_VARIABLE,
+        default="",
+        metavar="URL",
+        help="A webhook that receives each change of the step or the state. "
+        f"[env: {NOTIFY_VARIABLE}]",
+    ),
+)
+"""The options whose names and units are those of ``Registry.start_rollout``."""
+
+
 @rollout.command("start")
 @click.argument("name")
 @click.option("--to", "version", required=True, metavar="VERSION", help="The new version.")
-@click.option(
-    "--steps",
-    type=_percentages,
-    default=",".join(f"{step:g}" for step in RolloutPlan().steps),
-    show_default=True,
-    metavar="PERCENTAGES",
-    help="The new version's share of the calls in each step.",
-)
-@click.option(
-    "--hold",
-    type=duration,
-    default=f"{RolloutPlan().hold_ms // 60_000}m",
-    show_default=True,
-    metavar="DURATION",
-    help="The minimum duration of each step.",
-)
+@_plan_options
 @click.option("--no-wait", is_flag=True, help="Exit as soon as the rollout has started.")
 @client_command("roll out {name}")
 async def start(
-    registry: "waypost.Registry",
-    name: str,
-    version: str,
-    steps: tuple[float, ...],
-    hold: float,
-    no_wait: bool,
+    registry: "waypost.Registry", name: str, version: str, no_wait: bool, **plan: Any
 ) -> int:
     """Start a rollout of the service NAME, and follow it until it ends.
 
     The registry runs the rollout, so it continues if you interrupt this command. Running the same
-    command again follows the same rollout.
+    command again follows the same rollout. The command waits through a pause, except with
+    '--on-failure pause', because no deadline ends such a pause.
 
     \b
-    Exit codes: 0 completed, 5 rolled back or aborted.
+    Exit codes: 0 completed, 5 rolled back or aborted, 6 paused with '--on-failure pause'.
     """
-    plan = RolloutPlan(steps=steps, hold_ms=round(hold * 1000))
-    request = RolloutRequest(name, "start", version, plan)
-    started = await core_of(registry).rollout(request)
-    if started.warning:
-        warn(started.warning)
-    with suppress(WaypostError):  # The rollout has started, so a hint must not fail the command.
-        registered = await healthy_by_version(registry, name)
-        if registered and version not in registered:
-            warn(
-                f"No instance has version {version!r}, so the rollout waits for one. The "
-                f"registered versions are {', '.join(map(repr, sorted(registered)))}. If the "
-                f"version is misspelled, run 'waypost rollout abort {name}'."
-            )
+    try:
+        started = await registry.start_rollout(name, version, **plan)
+    except Invalid as error:
+        context = click.get_current_context()
+        for option in context.command.params:
+            if option.name == error.field.removesuffix("_ms"):
+                raise click.BadParameter(error.message, context, option) from None
+        raise
     return await _show(registry, started, follows=not no_wait)
 
 
@@ -134,96 +216,163 @@ async def status(registry: "waypost.Registry", name: str, wait: bool) -> int:
     """Show the latest rollout of the service NAME.
 
     \b
-    Exit codes: 0 in progress or completed, 1 no rollout, 5 rolled back or aborted.
+    Exit codes: 0 in progress or completed, 1 no rollout, 5 rolled back or aborted,
+    6 paused with '--on-failure pause'.
     """
-    current = await core_of(registry).rollout(RolloutRequest(name, "status"))
-    return await _show(registry, current, follows=wait)
+    return await _show(registry, await registry.rollout(name), follows=wait)
 
 
-def _add_action(action: RolloutAction, summary: str) -> None:
-    @rollout.command(action, help=summary)
-    @click.argument("name")
-    @client_command(f"{action} the rollout of {{name}}")
-    async def _(registry: "waypost.Registry", name: str) -> None:
-        _print(current := await core_of(registry).rollout(RolloutRequest(name, action)))
-        if current.warning:
-            warn(current.warning)
+@rollout.command("list")
+@client_command("list the rollouts")
+async def list_rollouts(registry: "waypost.Registry") -> None:
+    """List the latest rollout of each service, beginning with the active ones."""
+    listed = await registry.rollouts()
+    if not output.is_for_people():
+        output.print_json(listed)
+    elif listed.rollouts:
+        headings = "SERVICE", "VERSION", "STATE", "STEP", "SHARE", "STARTED", "NOTE"
+        output.print_table(headings, map(_row, listed.rollouts))
+    else:
+        echo("There are no rollouts.")
+    if listed.has_more:
+        warn("The list was too long and is incomplete. Show the status of one service.")
 
 
-_add_action("pause", "Stay at the current step. A bad version is still rolled back.")
-_add_action("resume", "Continue a paused rollout, and hold its step again.")
-_add_action("abort", "End a rollout, and return all traffic to the old version.")
+@rollout.command()
+@click.argument("name")
+@client_command("pause the rollout of {name}")
+async def pause(registry: "waypost.Registry", name: str) -> None:
+    """Stay at the current step. The limits and the deadline still apply."""
+    _Display().finish(await registry.pause_rollout(name))
+
+
+@rollout.command()
+@click.argument("name")
+@client_command("resume the rollout of {name}")
+async def resume(registry: "waypost.Registry", name: str) -> None:
+    """Continue a paused rollout, and hold its step again."""
+    _Display().finish(await registry.resume_rollout(name))
+
+
+@rollout.command()
+@click.argument("name")
+@client_command("abort the rollout of {name}")
+async def abort(registry: "waypost.Registry", name: str) -> None:
+    """End a rollout, and return the traffic to the old version."""
+    _Display().finish(await registry.abort_rollout(name))
+
+
+class _Display:
+    """Shows the statuses of one rollout: in place on a terminal, and as JSON lines in a pipe."""
+
+    def __init__(self) -> None:
+        self._live: Live | None = None
+        self._warnings = set[str]()
+        self._phase: tuple[object, ...] = ()
+        self._printed_s = 0.0
+
+    def update(self, current: RolloutStatus) -> None:
+        """Show the status of a rollout that is being followed."""
+        self._warn_of(current)
+        if output.is_for_people():
+            from rich.live import Live
+
+            if self._live is None:
+                self._live = Live(auto_refresh=False, transient=True)
+                self._live.start()
+            self._live.update(_render(current), refresh=True)
+            return
+        phase = current.state, current.shares, bool(current.waiting), current.instances_needed
+        if phase == self._phase and time.monotonic() - self._printed_s < _REPEAT_S:
+            return
+        output.print_json(current)
+        if phase != self._phase and current.state == "paused":
+            _explain(current)
+        self._phase, self._printed_s = phase, time.monotonic()
+
+    def finish(self, current: RolloutStatus) -> None:
+        """Show the last status."""
+        self.clear()
+        if output.is_for_people():
+            from rich.console import Console
+
+            Console().print(_render(current))
+        else:
+            output.print_json(current)
+        self._warn_of(current)
+
+    def warn(self, message: str) -> None:
+        """Print a message to stderr, above the status."""
+        self.clear()
+        warn(message)
+
+    def clear(self) -> None:
+        """Remove the status from the terminal."""
+        if self._live is not None:
+            self._live.stop()
+            self._live = None
+
+    def _warn_of(self, current: RolloutStatus) -> None:
+        # A pipeline must start the missing instances, and its stdout is often not logged.
+        is_short = current.instances_needed and not output.is_for_people()
+        for message in current.warning, current.waiting if is_short else "":
+            if message and message not in self._warnings:
+                self._warnings.add(message)
+                self.warn(message)
 
 
 async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows: bool) -> int:
     """Print a status, or its updates until the rollout ends. Return the exit code."""
-    if follows and current.is_active:
-        show = _show_live if output.is_for_people() else _show_lines
+    display = _Display()
+    if follows:
         try:
-            current = await show(follow(registry, current))
+            async with aclosing(follow(current, registry.rollout, display.warn)) as statuses:
+                while (current := await anext(statuses)).is_active and not current.needs_operator:
+                    display.update(current)
         except asyncio.CancelledError:
-            warn(f"The rollout continues. Use 'waypost rollout abort {current.service}' to end it.")
-            raise
-    _print(current)
-    if current.is_active or current.state == "completed":
-        return exits.OK
-    if not output.is_for_people() and not output.is_json_chosen():
-        warn(f"The rollout was {_state_text(current)}. {current.why}")
-    return exits.NOT_AS_WANTED
-
-
-async def follow(
-    registry: "waypost.Registry", first: RolloutStatus
-) -> AsyncGenerator[RolloutStatus, None]:
-    """Yield a rollout's status every second. The last status is that of its end."""
-    current, heard_s, has_warned = first, time.monotonic(), False
-    while current.is_active:
-        yield current
-        await asyncio.sleep(POLL_S)
-        try:
-            current = await core_of(registry).rollout(RolloutRequest(first.service, "status"))
-        except WaypostError as error:
-            if not error.retryable or time.monotonic() - heard_s > OUTAGE_S_MAX:
-                raise
-            if not has_warned:
-                warn(f"Cannot get the rollout's status, and will keep trying. {error}")
-            has_warned = True
-            continue
-        heard_s, has_warned = time.monotonic(), False
-        if current.started_ms != first.started_ms:
-            raise UnknownRollout(
-                f"Another rollout has replaced that of version {first.version}. Run 'waypost "
-                f"history {first.service}' to see how it ended."
+            display.warn(
+                f"The rollout continues. Use 'waypost rollout abort {current.service}' to end it."
             )
-    yield current
+            raise
+        finally:
+            display.clear()
+    display.finish(current)
+    if current.state not in ("running", "completed"):
+        _explain(current)
+    if current.needs_operator:
+        return exits.PAUSED
+    return exits.OK if current.is_active or current.state == "completed" else exits.NOT_AS_WANTED
 
 
-async def _show_live(statuses: AsyncIterator[RolloutStatus]) -> RolloutStatus:
-    from rich.live import Live
-
-    with Live(auto_refresh=False, transient=True) as live:
-        while (current := await anext(statuses)).is_active:
-            live.update(_render(current), refresh=True)
-    return current
+def _explain(current: RolloutStatus) -> None:
+    """Print the reason for a pause or a failure to stderr, unless people can read it on stdout."""
+    if not output.is_for_people() and not output.is_json_chosen():
+        warn(f"The rollout was {_state_text(current)}. {_reason(current)}")
 
 
-async def _show_lines(statuses: AsyncIterator[RolloutStatus]) -> RolloutStatus:
-    printed, printed_s = None, 0.0
-    while (current := await anext(statuses)).is_active:
-        phase = current.state, current.step, bool(current.waiting)
-        if phase != printed or time.monotonic() - printed_s > _REPEAT_S:
-            printed, printed_s = phase, time.monotonic()
-            output.print_json(current)
-    return current
+def _reason(current: RolloutStatus) -> str:
+    parts = [current.why or current.waiting]
+    if current.disputed_by:
+        parts.append(f"The tenant is {current.disputed_by}.")
+    if current.state == "paused":
+        parts.append(f"To continue, run 'waypost rollout resume {current.service}'.")
+        if not current.needs_operator:
+            parts.append(f"Otherwise it is rolled back in {_time_text(current.deadline_left_ms)}.")
+    return " ".join(parts)
 
 
-def _print(current: RolloutStatus) -> None:
-    if output.is_for_people():
-        from rich.console import Console
-
-        Console().print(_render(current))
-    else:
-        output.print_json(current)
+def _row(current: RolloutStatus) -> "list[str | Text]":
+    has_passed = current.state == "completed"
+    return [
+        current.service,
+        current.version,
+        styled(_state_text(current), _COLORS.get(current.state, "red")),
+        f"{current.step + 1} of {len(current.steps)}" if _has_begun(current) else "not begun",
+        f"{current.shares.get(current.version, 0):g}%",
+        output.time_text(current.started_ms),
+        # The first sentence states the problem, and 'waypost rollout status' shows the rest.
+        (current.warning or current.waiting or ("" if has_passed else current.why)).split(". ")[0],
+    ]
 
 
 def _render(current: RolloutStatus) -> "RenderableType":
@@ -233,30 +382,52 @@ def _render(current: RolloutStatus) -> "RenderableType":
 
     color = _COLORS.get(current.state, "red")
     title = styled(f"Rollout of {current.service} {current.version}: ", "bold")
-    lines: list[RenderableType] = [title.append(_state_text(current), color)]
-    steps = [
-        styled(f"[{step:g}%]", color) if at == current.step else styled(f"{step:g}%", "dim")
-        for at, step in enumerate(current.steps)
-    ]
-    lines.append(Text("Steps   ") + Text(" > ").join(steps))
+    facts = Table.grid(padding=(0, 2))
+    facts.add_row("Steps", _steps_text(current, color))
     shares = ", ".join(f"{name or '(none)'} {share:g}%" for name, share in current.shares.items())
-    lines.append(styled(f"Split   {shares}", ""))
-    if current.state == "running" and current.hold_left_ms:
+    facts.add_row("Split", styled(shares, ""))
+    if current.state == "running" and current.hold_left_ms and _has_begun(current):
         left = min(_BAR_CELLS, round(_BAR_CELLS * current.hold_left_ms / current.hold_ms))
-        bar = Text("Hold    ").append("━" * (_BAR_CELLS - left), color).append("─" * left, "dim")
-        lines.append(
-            bar.append(f" {format_duration(-(-current.hold_left_ms // 1000) * 10**9)} left")
-        )
-    if current.new is not None and current.old is not None:
+        bar = Text().append("━" * (_BAR_CELLS - left), color).append("─" * left, "dim")
+        facts.add_row("Hold", bar.append(f" {_time_text(current.hold_left_ms)} left"))
+    if current.is_active and not current.needs_operator:
+        facts.add_row("Deadline", f"in {_time_text(current.deadline_left_ms)}")
+    if current.witnesses:
+        facts.add_row("Witnesses", styled(", ".join(current.witnesses), ""))
+    if current.decided_by:
+        facts.add_row("Decided by", styled(", ".join(current.decided_by), ""))
+    lines: list[RenderableType] = [title.append(_state_text(current), color), facts]
+    if current.new is not None and current.old is not None and _has_begun(current):
         headings = "THIS STEP", "CALLS", "ERRORS", "P50", "P90", "SOURCES"
         table = Table(*headings, box=None, pad_edge=False)
         table.add_row(styled(current.version, ""), *_cells(current.new))
         table.add_row("old", *_cells(current.old))
         lines += ["", table]
-    if note := current.why or current.waiting:
-        consumer = f" The consumer is {current.disputed_by}." if current.disputed_by else ""
-        lines += ["", styled(note + consumer, "yellow" if current.waiting else color)]
+    if note := _reason(current):
+        lines += ["", styled(note, "yellow" if current.waiting else color)]
     return Group(*lines)
+
+
+def _steps_text(current: RolloutStatus, color: str) -> "Text":
+    texts: list[Text] = []
+    for at, step in enumerate(current.steps):
+        text = f"{step:g}%"
+        if (held := current.share_at(at)) != step and current.state != "completed":
+            text += f" (held at {held:g}%)"
+        is_current = at == current.step and _has_begun(current)
+        texts.append(styled(f"[{text}]", color) if is_current else styled(text, "dim"))
+    if not _has_begun(current):
+        texts.insert(0, styled("[not begun]", color))
+    return styled(" > ", "").join(texts)
+
+
+def _has_begun(current: RolloutStatus) -> bool:
+    """Return False while the first step waits for its instances."""
+    return not current.is_active or bool(current.shares.get(current.version))
+
+
+def _time_text(left_ms: int) -> str:
+    return format_duration(-(-left_ms // 1000) * 10**9)
 
 
 def _cells(figures: VersionFigures) -> list[str]:

@@ -146,11 +146,6 @@ def _share_text(shown: Split, version: str) -> str:
     return f"{shown.shares.get(version, 0):g}%" if is_limited else "-"
 
 
-async def healthy_by_version(registry: "waypost.Registry", name: str) -> Counter[str]:
-    """Return the number of healthy instances of each registered version, which may be 0."""
-    return _count_healthy(await _records_of(registry, name))
-
-
 async def _records_of(registry: "waypost.Registry", name: str) -> Sequence[Record]:
     try:
         return (await registry.resolve(name, health="any")).records

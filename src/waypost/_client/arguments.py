@@ -5,6 +5,7 @@ request, and a string would be accepted as a list of its characters.
 """
 
 from collections.abc import Iterable, Mapping
+from math import isfinite
 from numbers import Real
 from types import NoneType
 from typing import Any, Final, get_args
@@ -31,6 +32,10 @@ _TYPES: Final[dict[str, tuple[tuple[type, ...], str, str]]] = {
     "ttl": (_NUMBER, "a number of seconds", "10"),
     "grace": (_NUMBER, "a number of seconds", "2"),
     "wait": ((NoneType, *_NUMBER), "a number of seconds", "10"),
+    "hold": (_NUMBER, "a number of seconds", "120"),
+    "warm_up": (_NUMBER, "a number of seconds", "60"),
+    "stall_timeout": (_NUMBER, "a number of seconds", "300"),
+    "deadline": ((NoneType, *_NUMBER), "a number of seconds", "3600"),
     "max_stale": (_NUMBER, "a number of seconds", "5"),
 }
 """The accepted types of each scalar argument, with a description and an example value."""
@@ -48,6 +53,14 @@ def validate_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
     """Raise ``Invalid`` unless an argument is one of ``choices``."""
     if value not in choices:
         raise Invalid(f"The {name} argument {none_of(str(value), choices)}", field=name)
+
+
+def validate_duration_ms(name: str, seconds: float) -> int:
+    """Convert an argument to milliseconds, or raise ``Invalid`` if it is not a finite number."""
+    validate_types(**{name: seconds})
+    if not isfinite(seconds * 1000):
+        raise _wrong_type(name, seconds, *_TYPES[name][1:])
+    return round(seconds * 1000)
 
 
 def validate_tags(tags: Iterable[str]) -> tuple[str, ...]:

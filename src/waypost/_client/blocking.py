@@ -406,6 +406,13 @@ class BlockingRegistry:
     split = _waits_for(Registry.split)
     remove_split = _waits_for(Registry.remove_split)
     splits = _waits_for(Registry.splits)
+    start_rollout = _waits_for(Registry.start_rollout)
+    wait_for_rollout = _waits_for(Registry.wait_for_rollout)
+    rollout = _waits_for(Registry.rollout)
+    rollouts = _waits_for(Registry.rollouts)
+    pause_rollout = _waits_for(Registry.pause_rollout)
+    resume_rollout = _waits_for(Registry.resume_rollout)
+    abort_rollout = _waits_for(Registry.abort_rollout)
 
     # Discovering services
 

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, get_args
+from typing import Final, Literal, cast, get_args
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -19,6 +19,7 @@ from waypost._client.arguments import (
     CONSISTENCIES,
     query_of,
     validate_choice,
+    validate_duration_ms,
     validate_meta,
     validate_ports,
     validate_tags,
@@ -30,6 +31,7 @@ from waypost._client.core import ClientCore
 from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
+from waypost._client.rollouts import follow
 from waypost._client.service import LiveService, Service
 from waypost._client.service_cache import (
     STALE_MS,
@@ -55,10 +57,12 @@ from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
+from waypost._protocol.rollout_plan import RolloutPlan, validate_plan
+from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
 from waypost._protocol.unconfirmed import is_awaited
 from waypost._protocol.wire import ServiceSummary
-from waypost.errors import Unavailable, UnknownInstance, WaypostError
+from waypost.errors import Invalid, Unavailable, UnknownInstance, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,
     TTL_MS_DEFAULT,
@@ -83,6 +87,7 @@ TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
 """The default lease, in seconds. See ``TTL_MS_DEFAULT``."""
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
 """The default grace period, in seconds. See ``GRACE_MS_DEFAULT``."""
+_PLAN: Final = RolloutPlan()
 
 
 class ResolveResult(msgspec.Struct, frozen=True, gc=False):
@@ -465,6 +470,188 @@ class Registry:
         service = service and validate_service(service)
         request = wire.Inspect("splits", service, min_revision=self._channel.seen)
         return msgspec.json.decode(await self._core.inspect(request), type=SplitList)
+
+    async def start_rollout(
+        self,
+        service: ServiceName,
+        version: str,
+        *,
+        steps: Sequence[float] = _PLAN.steps,
+        hold: float = _PLAN.hold_ms / 1000,
+        instances: int | None = None,
+        max_error_increase: float = _PLAN.max_error_increase,
+        max_slowdown: float = _PLAN.max_slowdown,
+        warm_up: float = _PLAN.warm_up_ms / 1000,
+        stall_timeout: float = _PLAN.stall_timeout_ms / 1000,
+        deadline: float | None = None,
+        on_failure: Literal["rollback", "pause"] = _PLAN.on_failure,
+        witnesses: Sequence[str] = (),
+        check_url: str = "",
+        notify_url: str = "",
+    ) -> RolloutStatus:
+        """Start moving a service's calls to a new version, in steps.
+
+        The registry runs the rollout, so it outlives this client. Repeating the call during the
+        rollout has no effect. Durations are in seconds.
+
+        Args:
+            service: The service name.
+            version: The new version.
+            steps: The increasing shares of the new version, in percent. 100 is held at 95 first.
+            hold: How long the new version must be healthy and observed in each step.
+            instances: The healthy instances that the new version needs for all calls. A step needs
+                its share of them. Defaults to the old version's number of instances.
+            max_error_increase: The percentage points by which the error rate may exceed 1.25 times
+                the old version's.
+            max_slowdown: The factor by which the latency may exceed the old version's.
+            warm_up: How long the latency of each new instance is ignored.
+            stall_timeout: How long the new version may lack a healthy instance or reported calls.
+            deadline: The time limit. Defaults to about an hour more than the holds and the warm-up.
+            on_failure: Whether a failure returns the calls to the old version, or only pauses.
+            witnesses: The only consumers whose reports count: identities, or "@RULE" for a trust
+                rule.
+            check_url: A webhook that must respond with a 2xx status before each further step.
+            notify_url: A webhook that receives each change of the step or the state.
+
+        Returns:
+            The first status. Its ``warning`` names a problem that would fail the rollout.
+
+        Raises:
+            Invalid: An argument is invalid.
+            Denied: The token may not operate this service.
+            Rejected: Another rollout is in progress, or there is no old version.
+            Unavailable: The registry did not respond in time.
+        """
+        validate_types(version=version)
+        plan = RolloutPlan(
+            steps=cast("tuple[float, ...]", steps),
+            hold_ms=validate_duration_ms("hold", hold),
+            instances=0 if instances is None else instances,
+            max_error_increase=max_error_increase,
+            max_slowdown=max_slowdown,
+            warm_up_ms=validate_duration_ms("warm_up", warm_up),
+            stall_timeout_ms=validate_duration_ms("stall_timeout", stall_timeout),
+            # In a plan, 0 stands for the default.
+            deadline_ms=0 if deadline is None else validate_duration_ms("deadline", deadline) or 1,
+            on_failure=on_failure,
+            witnesses=cast("tuple[str, ...]", witnesses),
+            check_url=check_url,
+            notify_url=notify_url,
+        )
+        try:
+            validate_plan(plan)
+        except Invalid as error:
+            raise Invalid(error.message, field=error.field.removesuffix("_ms")) from None
+        return await self._core.rollout(
+            RolloutRequest(validate_service(service), "start", version, plan)
+        )
+
+    async def wait_for_rollout(self, rollout: RolloutStatus | ServiceName) -> RolloutStatus:
+        """Wait until a rollout has ended, which its deadline ensures.
+
+        With ``on_failure="pause"``, a pause also ends the wait, because only an operator can end
+        such a rollout. The wait continues through an outage of the registry of up to five minutes.
+
+        Args:
+            rollout: The result of ``start_rollout``, or a service name for its latest rollout.
+
+        Returns:
+            The last status. A rollback is not an exception, so check that ``state`` is "completed".
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not resolve this service.
+            UnknownRollout: The service has no rollout, or another rollout has replaced this one.
+            Unavailable: The registry did not respond in time.
+        """
+        first = rollout if isinstance(rollout, RolloutStatus) else await self.rollout(rollout)
+        last = first
+        async for status in follow(first, self.rollout, log.warning):
+            last = status
+        return last
+
+    async def rollout(self, service: ServiceName) -> RolloutStatus:
+        """Get the status of a service's latest rollout.
+
+        Args:
+            service: The service name.
+
+        Returns:
+            The status, which reflects every write that was acknowledged before this call.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not resolve this service.
+            UnknownRollout: The service has no rollout.
+            Unavailable: The registry did not respond in time.
+        """
+        return await self._core.rollout(RolloutRequest(validate_service(service), "status"))
+
+    async def rollouts(self) -> RolloutList:
+        """List the latest rollout of each service that the token may resolve.
+
+        Returns:
+            The rollouts, beginning with the active ones.
+
+        Raises:
+            Unavailable: The registry did not respond in time.
+        """
+        listed = await self._core.inspect(wire.Inspect("rollouts"))
+        return msgspec.json.decode(listed, type=RolloutList)
+
+    async def pause_rollout(self, service: ServiceName) -> RolloutStatus:
+        """Keep a rollout at its current step. Its limits and its deadline still apply.
+
+        Args:
+            service: The service name.
+
+        Returns:
+            The status of the rollout afterward.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not operate this service.
+            UnknownRollout: The service has no rollout.
+            Rejected: The rollout has ended.
+            Unavailable: The registry did not respond in time.
+        """
+        return await self._core.rollout(RolloutRequest(validate_service(service), "pause"))
+
+    async def resume_rollout(self, service: ServiceName) -> RolloutStatus:
+        """Continue a paused rollout, with a new hold and a new deadline.
+
+        Args:
+            service: The service name.
+
+        Returns:
+            The status of the rollout afterward.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not operate this service.
+            UnknownRollout: The service has no rollout.
+            Rejected: The rollout has ended.
+            Unavailable: The registry did not respond in time.
+        """
+        return await self._core.rollout(RolloutRequest(validate_service(service), "resume"))
+
+    async def abort_rollout(self, service: ServiceName) -> RolloutStatus:
+        """End a rollout, and return the calls to the old version.
+
+        Args:
+            service: The service name.
+
+        Returns:
+            The status of the rollout afterward.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not operate this service.
+            UnknownRollout: The service has no rollout.
+            Rejected: The rollout has completed.
+            Unavailable: The registry did not respond in time.
+        """
+        return await self._core.rollout(RolloutRequest(validate_service(service), "abort"))
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
         """Return the service's instances in the local site, using a linearizable read.

@@ -82,15 +82,32 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, witnesses=(), check_url="", notify_url="")
 
 
+_RANGES: Final = {
+    "steps": f"The steps must be a list of at most {RULE_ITEMS_MAX} percentages.",
+    "hold_ms": "The hold must be from 0 s to 30 days.",
+    "instances": "The number of instances must be an integer of at most 1,000,000.",
+    "max_error_increase": "The error increase must be above 0 and at most 100 percentage points.",
+    "max_slowdown": "The slowdown must be a factor above 1 and at most 1,000.",
+    "warm_up_ms": "The warm-up must be from 0 s to 30 days.",
+    "stall_timeout_ms": "The stall timeout must be from 1 s to 30 days.",
+    "deadline_ms": "The deadline must be at most 30 days after the start.",
+    "on_failure": "The action on failure must be 'rollback' or 'pause'.",
+    "witnesses": f"The witnesses must be a list of at most {RULE_ITEMS_MAX} names, each with 1 to "
+    f"{TEXT_CHARS_MAX} characters.",
+    "check_url": f"The check URL must be a string of at most {STRING_CHARS_MAX} characters.",
+    "notify_url": f"The notify URL must be a string of at most {STRING_CHARS_MAX} characters.",
+}
+"""The valid values of each field, in words that fit the commands as well as the APIs."""
+
+
 def validate_plan(plan: RolloutPlan) -> None:
     """Raise ``Invalid`` if a plan has a value out of range, or cannot complete in time."""
     for field in msgspec.structs.fields(RolloutPlan):
         try:
             msgspec.convert(getattr(plan, field.name), field.type)
-        except msgspec.ValidationError as error:
+        except msgspec.ValidationError:
             raise Invalid(
-                f"The value of {field.name} is invalid ({error}). Change it, or use the default.",
-                field=field.name,
+                f"{_RANGES[field.name]} Change the value, or use the default.", field=field.name
             ) from None
     steps = plan.steps
     is_increasing = all(earlier < later for earlier, later in pairwise((0, *steps)))

@@ -91,6 +91,20 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
         """Whether the rollout has not ended."""
         return self.state in ACTIVE_STATES
 
+    @property
+    def needs_operator(self) -> bool:
+        """Whether the rollout is paused, and not even its deadline will end it."""
+        return self.state == "paused" and self.on_failure == "pause"
+
     def anonymous(self) -> Self:
         """Return the status without the names and URLs that only operators may see."""
         return replace(super().anonymous(), disputed_by="", decided_by=())
+
+
+class RolloutList(msgspec.Struct, frozen=True):
+    """The latest rollout of each service that a client may see."""
+
+    rollouts: list[RolloutStatus]
+    """The active rollouts, and then those that have ended. Both are sorted by service."""
+    has_more: bool
+    """True if the list was too long and is incomplete."""

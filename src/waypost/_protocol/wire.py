@@ -559,7 +559,17 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request for diagnostic data. The response is a ``PIECE`` frame that contains JSON."""
 
-    what: Literal["history", "at", "overview", "services", "keys", "overrides", "splits", "traffic"]
+    what: Literal[
+        "history",
+        "at",
+        "overview",
+        "services",
+        "keys",
+        "overrides",
+        "splits",
+        "rollouts",
+        "traffic",
+    ]
     service: ServiceName = ""
     id: InstanceId = ""
     time_ms: int = 0

@@ -52,7 +52,10 @@ def random_frames(rng: random.Random) -> list[bytes]:
         (wire.ATTEMPTS, {"attempts": [{"service": service, "status": 503, "address": "a:1"}]}),
         (wire.OVERDUE, (service, instance.id)),
         (wire.TRAFFIC, ("fuzz", 5_000, {service: [(instance.id, "", (3, 1, {7: 2}))]})),
-        (wire.INSPECT, wire.Inspect(rng.choice(["history", "at", "overview"]), service)),
+        (
+            wire.INSPECT,
+            wire.Inspect(rng.choice(["history", "at", "overview", "rollouts"]), service),
+        ),
         (wire.ROLLOUT, (service, rng.choice(["start", "status", "abort"]), "2")),
         (wire.STATUS, None),
         (wire.CERTIFICATE, None),

@@ -34,7 +34,8 @@ drain: --deadline
 override remove: --weight --maintenance --meta
 override set: --weight --maintenance --meta
 split: --allow-pinning --remove
-rollout start: --to --steps --hold --no-wait
+rollout start: --to --steps --hold --instances --max-error-increase --max-slowdown --warm-up
+    --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
 rollout status: --wait
 ui: --port
 allow: --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin

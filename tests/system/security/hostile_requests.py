@@ -142,6 +142,7 @@ _REST = {
     "GET /api/v1/services/{service}": _queries(_MANY_TAGS, "health=any", service="orders"),
     "GET /api/v1/watch": _queries("since=1", f"since={HIGHEST}&service=orders"),
     "PUT /api/v1/rollouts/{service}": _bodies({"version": TEXT, "steps": [5e-324]}),
+    "GET /api/v1/rollouts": _PLAIN,
     "GET /api/v1/rollouts/{service}": _PLAIN,
     "POST /api/v1/rollouts/{service}": _bodies({"action": "pause"}, {"action": "abort"}),
     "POST /api/v1/session": _bodies({"token": "@/etc/passwd"}, {"token": HUGE}),

@@ -6,7 +6,7 @@ guarantee. Fixed delays are used only to observe the system over a period of tim
 
 import asyncio
 import time
-from contextlib import aclosing
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -14,13 +14,10 @@ from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until
 from waypost._cli.demo.provider import FAULTY
 from waypost._cli.demo.screen import DemoScreen, ms_since, s_since
 from waypost._cli.demo.traffic import Sample, Traffic
-from waypost._cli.rollout import follow
 from waypost._client.connect import connect
-from waypost._client.registry import Registry, core_of
+from waypost._client.registry import Registry
 from waypost._client.service import Service
 from waypost._protocol.host_port import split_host_port
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutRequest
 from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
@@ -256,12 +253,12 @@ class _Scenario:
         began = time.monotonic()
         steps = ",".join(f"{step:g}" for step in STEPS)
         screen.narrate(f"waypost rollout {SERVICE} --to {FAULTY} --steps {steps}")
-        request = RolloutRequest(SERVICE, "start", FAULTY, RolloutPlan(steps=STEPS))
-        status = await core_of(self._registry).rollout(request)
+        status = await self._registry.start_rollout(SERVICE, FAULTY, steps=STEPS)
         faulty = await self._add_provider("hello-4", FAULTY)
-        async with aclosing(follow(self._registry, status)) as statuses:
-            while status.is_active and time.monotonic() - began < ROLLBACK_S_MAX:
-                status = await anext(statuses)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ROLLBACK_S_MAX):
+                await self._registry.wait_for_rollout(status)
+        status = await self._registry.rollout(SERVICE)
         shown, ended = s_since(began), time.monotonic()
         screen.check(
             f"The registry rolled it back by itself after {shown}", status.state == "rolled_back"

@@ -109,6 +109,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "GET /api/v1/splits/{service}": [Attempt("see", SPLIT)],
     "PUT /api/v1/splits/{service}": [Attempt("change", SPLIT, {"shares": {"6": 100}})],
     "DELETE /api/v1/splits/{service}": [Attempt("change", SPLIT)],
+    "GET /api/v1/rollouts": [Attempt("list", "/api/v1/rollouts")],
     "GET /api/v1/rollouts/{service}": [Attempt("see", ROLLOUT)],
     "PUT /api/v1/rollouts/{service}": [Attempt("change", ROLLOUT, {"version": "2"})],
     "POST /api/v1/rollouts/{service}": [

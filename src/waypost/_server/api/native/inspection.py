@@ -41,6 +41,8 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
         case "splits":
             await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
             return msgspec.json.encode(await features.routing.listed(request.service))
+        case "rollouts":
+            return msgspec.json.encode(await features.rollouts.listed())
         case "traffic":
             service = validate_service(request.service)
             return msgspec.json.encode(await diagnostics.service_traffic(service))

@@ -24,6 +24,10 @@ class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     action: Literal["pause", "resume", "abort"]
 
 
+async def list_rollouts(call: Call) -> Response:
+    return json_response(await call.features.rollouts.listed())
+
+
 async def get_rollout(call: Call) -> Response:
     return await _respond(call, RolloutRequest(call.service, "status"))
 

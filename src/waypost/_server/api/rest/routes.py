@@ -10,7 +10,7 @@ from waypost._protocol.attempts import AttemptReport, ReportReceipt
 from waypost._protocol.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.overrides import OverrideList
-from waypost._protocol.rollouts import RolloutStatus
+from waypost._protocol.rollouts import RolloutList, RolloutStatus
 from waypost._protocol.routing import Split, SplitList
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
@@ -337,6 +337,13 @@ _CONSOLE_OPERATIONS: Final = (
     ),
 )
 _ROLLOUT_OPERATIONS: Final = (
+    _read(
+        "/api/v1/rollouts",
+        rollouts.list_rollouts,
+        "List the latest rollout of each service",
+        Access.FILTERED,
+        RolloutList,
+    ),
     _read(
         _ROLLOUT,
         rollouts.get_rollout,

@@ -1,20 +1,22 @@
 """Read, set and remove the routing rules of services."""
 
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Iterable, Mapping
+from itertools import starmap
+from typing import Final, TypeVar
 
 import msgspec
 
 from waypost._protocol.commands import SetRouting
-from waypost._protocol.routing import RoutingRule, Split, SplitList, split_of, validate_rule
+from waypost._protocol.routing import RoutingRule, SplitList, split_of, validate_rule
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid
-from waypost.model import Revision, validate_service
+from waypost.model import Revision, ServiceName, validate_service
 
 LISTED_BYTES_MAX: Final = 1 << 20
-"""The maximum size of a list. It fits about 8,000 splits without rollouts."""
+"""The maximum size of a list. It fits about 8,000 splits without rollouts, or 1,500 rollouts."""
+_T = TypeVar("_T")
 
 
 class RoutingOperations:
@@ -37,20 +39,23 @@ class RoutingOperations:
 
     async def listed(self, service: str = "") -> SplitList:
         """Return the split of a service, or all visible splits if the name is empty."""
+        rules = await self.visible_rules(service)
+        return SplitList(*await take_listed(starmap(split_of, rules)))
+
+    async def visible_rules(self, service: str = "") -> list[tuple[ServiceName, RoutingRule]]:
+        """Return the rule of a service, or all visible rules by name if the name is empty."""
         self._node.admit("list")
         names = (
             [service]
             if service
             else await sorted_cooperatively(list(self._node.catalog.routing_rules))
         )
-        catalog, splits, size = self._registry.visible().catalog, list[Split](), 0
-        async for name in cooperatively(names):
-            if (service or catalog.shows(name)) and (rule := catalog.stored_routing(name)):
-                split = split_of(name, rule)
-                if (size := size + len(msgspec.json.encode(split))) > LISTED_BYTES_MAX:
-                    return SplitList(splits, has_more=True)
-                splits.append(split)
-        return SplitList(splits, has_more=False)
+        catalog = self._registry.visible().catalog
+        return [
+            (name, rule)
+            async for name in cooperatively(names)
+            if (service or catalog.shows(name)) and (rule := catalog.stored_routing(name))
+        ]
 
     async def set_split(
         self, service: str, shares: Mapping[str, float], *, allows_pinning: bool = False
@@ -75,6 +80,16 @@ class RoutingOperations:
         done = await self._registry.write([command])
         unwrap(done.outcomes[0])
         return done.revision
+
+
+async def take_listed(items: Iterable[_T]) -> tuple[list[_T], bool]:
+    """Return the first items that fit in a list, and whether any were left out."""
+    listed, size = list[_T](), 0
+    async for item in cooperatively(items):
+        if (size := size + len(msgspec.json.encode(item))) > LISTED_BYTES_MAX:
+            return listed, True
+        listed.append(item)
+    return listed, False
 
 
 def validate_split(command: SetRouting) -> None:

@@ -27,7 +27,7 @@ from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.node import Node
-from waypost._server.runtime.chunking import Steps, batches
+from waypost._server.runtime.chunking import Steps, batches, in_slices
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import WaypostError
 from waypost.model import Revision, ServiceName
@@ -71,6 +71,11 @@ class RolloutController:
         if progress is None:
             return status_of(service, rule, self.now_ms)
         return progress.status(service, self.now_ms)
+
+    async def decide_now(self, service: ServiceName) -> None:
+        """Evaluate a rollout that has just changed, so that its status says what it waits for."""
+        if (progress := self._progress_of(service)) is not None:
+            await in_slices(self._decide(service, progress))
 
     def scan(self, service: ServiceName) -> Steps[Fleet]:
         """Return the current instances of a service."""

@@ -12,7 +12,7 @@ from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.preference import tier_of, tiers_of
 from waypost._protocol.rollout_plan import validate_plan
-from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
+from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.fleet import Fleet, count_of
@@ -24,11 +24,12 @@ from waypost._server.features.traffic.rollouts.transitions import (
     within_capacity,
 )
 from waypost._server.features.traffic.rollouts.verdicts import UNREPORTED
-from waypost._server.features.traffic.routing import RoutingOperations
+from waypost._server.features.traffic.routing import RoutingOperations, take_listed
 from waypost._server.features.traffic.store import TrafficStore
 from waypost._server.registry.auth.principals import is_allowed, require
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import in_slices
+from waypost._server.tenants import tenant_of
 from waypost.errors import Invalid, Rejected, UnknownRollout
 from waypost.model import ServiceName, validate_service
 from waypost.model._limits import RULE_ITEMS_MAX
@@ -74,9 +75,28 @@ class RolloutOperations:
         else:
             fleet = await self._scan(service)
             await self._update(service, lambda rule: self._act(request, rule, fleet))
+        if request.action != "status":
+            await self._controller.decide_now(service)
         rule = self._routing.get(service)
         if rule is None or rule.rollout is None:
             raise _unknown(service)
+        status = self._status(service, rule)
+        return _with_witness_warning(status, rule.rollout) if request.action == "start" else status
+
+    async def listed(self) -> RolloutList:
+        """Return the latest rollout of each service that the principal may resolve."""
+        await self._node.barrier()
+        rules = await self._routing.visible_rules()
+        # If the list is too long, the rollouts that have ended are left out first.
+        statuses = (
+            self._status(service, rule)
+            for is_active in (True, False)
+            for service, rule in rules
+            if rule.rollout is not None and rule.rollout.is_active == is_active
+        )
+        return RolloutList(*await take_listed(statuses))
+
+    def _status(self, service: ServiceName, rule: RoutingRule) -> RolloutStatus:
         status = self._controller.status(service, rule)
         return status if is_allowed(SetRouting(service, None)) else status.anonymous()
 
@@ -170,6 +190,22 @@ def _baseline(request: RolloutRequest, rule: RoutingRule, fleet: Fleet) -> dict[
         weights = {old: fleet.usable[old] for old in best}
     total = sum(weights.values())
     return {old: 100 * weight / total for old, weight in weights.items()}
+
+
+def _with_witness_warning(status: RolloutStatus, rollout: Rollout) -> RolloutStatus:
+    """Warn of the named witnesses that were not calling the service, which may be misspelled.
+
+    The warning is not stored, because only operators may see the names. It does not say whether an
+    identity exists, because only admins may know that.
+    """
+    silent = [name for name in status.witnesses if tenant_of(name) not in rollout.callers]
+    if not (silent and rollout.is_active):
+        return status
+    warning = (
+        f"No calls from the witness {' or '.join(map(repr, silent))} were reported in the hour "
+        "before the rollout. Check that each name is an identity or @RULE that calls the service."
+    )
+    return replace(status, warning=f"{status.warning} {warning}".strip())
 
 
 def _validate(request: RolloutRequest) -> None:

@@ -1,0 +1,42 @@
+"""Follow a rollout from a client, through outages of the registry."""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Final
+
+from waypost._protocol.rollouts import RolloutStatus
+from waypost.errors import UnknownRollout, WaypostError
+
+POLL_S: Final = 1.0
+"""The interval between status requests. Nodes decide at the same interval."""
+OUTAGE_S_MAX: Final = 300.0
+"""How long to keep following a rollout without a response. This outlasts a cluster's restart."""
+
+
+async def follow(
+    first: RolloutStatus,
+    get_status: Callable[[str], Awaitable[RolloutStatus]],
+    warn: Callable[[str], None],
+) -> AsyncGenerator[RolloutStatus, None]:
+    """Yield a rollout's status every second, until it ends or only an operator can end it."""
+    current, heard_s, has_warned = first, time.monotonic(), False
+    yield current
+    while current.is_active and not current.needs_operator:
+        await asyncio.sleep(POLL_S)
+        try:
+            current = await get_status(first.service)
+        except WaypostError as error:
+            if not error.retryable or time.monotonic() - heard_s > OUTAGE_S_MAX:
+                raise
+            if not has_warned:
+                warn(f"Cannot get the rollout's status, and will keep trying. {error}")
+            has_warned = True
+            continue
+        heard_s, has_warned = time.monotonic(), False
+        if current.started_ms != first.started_ms:
+            raise UnknownRollout(
+                f"Another rollout has replaced that of version {first.version}. Run 'waypost "
+                f"history {first.service}' to see how it ended."
+            )
+        yield current
