@@ -39,7 +39,9 @@ def registry(cli: Cli, errors: list[int], port: int = 0) -> Iterator[str]:
         address = str(server.native_address)
         where = "--host", "127.1.0.1", "--port", "8000", "--ttl", "0"
         assert cli.run("register", "orders", *where, server=address).code == 0
-        server.features.traffic.on_counts.append(lambda *each: errors.append(each[2][""].errors))
+        server.features.traffic.on_counts.append(
+            lambda *each: errors.append(sum(row.counts.errors for row in each[2]))
+        )
         yield address
 
 

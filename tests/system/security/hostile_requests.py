@@ -31,6 +31,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._server.api.dns import names as dns
 from waypost._server.api.xds.resources import IN_ORDER
@@ -380,7 +381,10 @@ COMMANDS: dict[type, list[ClientCommand]] = {
     ],
     SetRouting: [
         SetRouting("odd", RoutingRule({"1": float("nan")})),
-        SetRouting("odd", RoutingRule({"1": 100}, rollout=Rollout("1", {}, (), -1))),
+        SetRouting(
+            "odd",
+            RoutingRule({"1": 100}, rollout=Rollout("1", {}, RolloutPlan(steps=(), hold_ms=-1))),
+        ),
         SetRouting("odd", RoutingRule({"1": 5e-324, "2": 100}, revision=NUMBER_MAX)),
         SetRouting("orders", RoutingRule({"odd": 100})),
     ],

@@ -17,6 +17,7 @@ from tests.unit.server.api.tokens import act_as, enforce, token_for
 from waypost._protocol.commands import OpenLockSession, PutKey
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.consul.routes import ROUTES
@@ -343,7 +344,7 @@ class Target:
             for instance_id in list(registry.unfiltered.catalog.service(other) or ()):
                 await registry.deregister(other, instance_id)
         await features.checks.put_node(NodeEntry("machine", "127.1.0.1"))
-        ended = Rollout("2", {"": 100}, (1,), 0, state="aborted")
+        ended = Rollout("2", {"": 100}, RolloutPlan(steps=(1,), hold_ms=0), state="aborted")
         await features.routing.write("orders", RoutingRule({"": 100}, rollout=ended))
         act_as(self.server, "orders")
         url = f"http://{self.server.http_address}/healthz?{SECRET}"

@@ -12,6 +12,7 @@ from tests.unit.server.api.tokens import enforce, token_for
 from waypost._protocol import wire
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import Grants
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._server.features.traffic import routing
 from waypost._server.registry.auth.principals import PRINCIPAL
@@ -27,7 +28,10 @@ GRANTS = {
 
 
 def rolling(**progress: Any) -> RoutingRule:
-    return RoutingRule(SHARES, rollout=Rollout("2", {"1": 100}, (5, 100), 1_000, **progress))
+    return RoutingRule(
+        SHARES,
+        rollout=Rollout("2", {"1": 100}, RolloutPlan(steps=(5, 100), hold_ms=1_000), **progress),
+    )
 
 
 def bearer(name: str) -> dict[str, str]:
@@ -77,8 +81,10 @@ async def test_long_list_is_marked_as_incomplete(
         rolling(why="x" * 513),
         rolling(since_ms=2**63),
         rolling(overruled=("ann",) * 33),
-        RoutingRule(SHARES, rollout=Rollout("2", {"1": 50}, (100,), 0)),
-        RoutingRule(SHARES, rollout=Rollout("2", {"1": 100}, (float("nan"),), 0)),
+        RoutingRule(SHARES, rollout=Rollout("2", {"1": 50})),
+        RoutingRule(
+            SHARES, rollout=Rollout("2", {"1": 100}, RolloutPlan(steps=(float("nan"),), hold_ms=0))
+        ),
     ],
 )
 def test_malformed_rule_is_invalid(rule: RoutingRule) -> None:

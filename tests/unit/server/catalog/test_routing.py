@@ -20,6 +20,7 @@ from waypost._protocol.commands import (
     SetRouting,
 )
 from waypost._protocol.identities import OPERATOR, Grants, Quota
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
 from waypost._server.catalog import routing
 from waypost._server.catalog.apply import apply_entry
@@ -32,7 +33,9 @@ ADMIN = ActFor(OPERATOR, 0)
 
 
 def rolling(state: RolloutState = "running", why: str = "") -> RoutingRule:
-    rollout = Rollout("2", {"1": 100.0}, (5.0, 100.0), 1_000, state=state, why=why)
+    rollout = Rollout(
+        "2", {"1": 100.0}, RolloutPlan(steps=(5.0, 100.0), hold_ms=1_000), state=state, why=why
+    )
     return RoutingRule(SPLIT.shares, rollout=rollout)
 
 
