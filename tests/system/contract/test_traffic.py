@@ -3,7 +3,7 @@
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import REPLICATED, on
-from waypost._protocol.traffic import CallCounts, Counts, TrafficReport
+from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost.model import Instance
 
@@ -15,10 +15,12 @@ async def test_every_node_counts_each_call_once(cluster: Cluster, service: str) 
     for name, total in seen.items():
 
         def note(
-            _: str, called: str, by_version: dict[str, Counts], _source: str, total: Counts = total
+            _: str, called: str, rows: list[InstanceCounts], _source: str, total: Counts = total
         ) -> None:
             if called == service:
-                total.add(by_version["1"])
+                [row] = rows
+                assert row.version == "1"
+                total.add(row.counts)
 
         await cluster.up[name].node.barrier()
         cluster.up[name].features.traffic.on_counts.append(note)

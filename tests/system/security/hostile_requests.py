@@ -425,7 +425,7 @@ NATIVE: dict[int, list[object]] = {
         for what in get_args(get_type_hints(wire.Inspect)["what"])
     ],
     wire.ROLLOUT: [
-        (service, action, TEXT, (5e-324, 100))
+        (service, action, TEXT, {"steps": (5e-324, 100), "witnesses": (TEXT,)})
         for service in ("orders", "odd")
         for action in ("start", "pause", "abort", "status")
     ],

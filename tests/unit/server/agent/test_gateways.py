@@ -34,9 +34,11 @@ async def test_traefik_configuration_is_cached_until_its_token_is_revoked(
 async def test_report_is_forwarded_with_its_token(server: LocalServer) -> None:
     await server.register("orders", "a", host="127.1.0.1", version="1")
     await enforce(server)
-    seen: list[tuple[str, int]] = []
+    seen: list[tuple[str, str, int]] = []
     server.features.traffic.on_counts.append(
-        lambda identity, _service, counts, _source: seen.append((identity, counts["1"].errors))
+        lambda identity, _service, rows, _source: seen.extend(
+            (identity, row.version, row.counts.errors) for row in rows
+        )
     )
     body = {"attempts": [{"service": "orders", "address": "127.1.0.1:8000", "status": 500}]}
     async with running(f"{ADMIN_TOKEN}@{server.native_address}") as agent:
@@ -46,7 +48,7 @@ async def test_report_is_forwarded_with_its_token(server: LocalServer) -> None:
         response = await agent.client.post(url, json=body, headers=headers)
 
     assert response.json() == {"interval_ms": 5_000, "unknown": {}}
-    assert seen == [("orders", 1)]
+    assert seen == [("orders", "1", 1)]
 
 
 async def test_node_without_a_copy_of_a_site_does_not_empty_a_service(network: SiteNetwork) -> None:

@@ -40,8 +40,12 @@ class TrafficHarness:
     def __init__(self, server: LocalServer) -> None:
         self.server, self.traffic = server, server.features.traffic
         self.address = str(server.native_address)
-        self.seen: list[tuple[str, str, dict[str, Counts]]] = []
+        self.seen: list[tuple[str, str, list[InstanceCounts]]] = []
         self.traffic.on_counts.append(lambda *each: self.seen.append(each[:3]))
+
+    @property
+    def rows(self) -> list[InstanceCounts]:
+        return [row for *_, rows in self.seen for row in rows]
 
     async def close_slots(self) -> None:
         """Move the clock to the time at which the current slot is complete."""
@@ -184,7 +188,7 @@ async def test_client_reports_at_node_pace_and_only_after_calls() -> None:
         await wait_until(
             lambda: len(harness.seen) == 2, "the node has both reports"
         )  # Closing the client sends the rest.
-        assert [by_version["1"].requests for *_, by_version in harness.seen] == [1, 2]
+        assert [row.counts.requests for row in harness.rows] == [1, 2]
 
 
 async def test_attempt_counts_for_the_version_at_its_start() -> None:
@@ -248,11 +252,11 @@ async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.Monk
             services = (await harness.get("overview"))["services"]
             assert [each["traffic"]["overdue"] for each in services] == [1, 0]
         await wait_until(lambda: len(harness.seen) == 2, "the node has both reports")
-        counts = [by_version["1"] for *_, by_version in harness.seen]
+        counts = [row.counts for row in harness.rows]
         assert [(each.requests, each.overdue) for each in counts] == [(0, 1), (1, 0)]
 
 
-async def test_pinned_calls_are_counted_but_not_used_by_rollouts() -> None:
+async def test_pinned_calls_are_counted_and_marked() -> None:
     async with traffic_harness() as harness:
         async with waypost.connect(harness.address, cache_dir=None) as registry:
             await registry.split("orders", {"1": 100}, allows_pinning=True)
@@ -265,7 +269,7 @@ async def test_pinned_calls_are_counted_but_not_used_by_rollouts() -> None:
         await wait_until(
             lambda: sum(counts.requests for *_, counts in own()) == 3, "all calls are counted"
         )
-        assert sum(c.requests for *_, by_version in harness.seen for c in by_version.values()) == 1
+        assert sum(row.counts.requests for row in harness.rows if not row.is_pinned) == 1
 
 
 async def test_counts_from_an_outage_are_dropped() -> None:
@@ -299,7 +303,7 @@ async def test_parent_and_child_report_their_own_calls_at_exit() -> None:
             lambda: not harness.server.node.clients.connections, "all clients have disconnected"
         )
 
-        assert [by_version["1"].requests for *_, by_version in harness.seen] == [1, 1]
+        assert [row.counts.requests for row in harness.rows] == [1, 1]
 
 
 @pytest.mark.parametrize("by", ["option", "variable", "node"])
@@ -375,7 +379,7 @@ async def test_reporting_and_reading_follow_the_grants() -> None:
         fault = await peer.fault(peer.request(wire.TRAFFIC, ("claimed", 1, rows)))
         peer.abort()
         assert fault.code == "denied"
-        assert harness.seen == [("shop", "orders", {"1": Counts(9)})]
+        assert harness.seen == [("shop", "orders", [InstanceCounts("o-1", "1", Counts(9))])]
         await harness.close_slots()
 
         async def consumers(name: str) -> list[str] | None:

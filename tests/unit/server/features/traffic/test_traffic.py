@@ -162,7 +162,7 @@ async def test_report_of_a_long_stall_is_no_spike() -> None:
 async def test_unknown_names_are_ignored_but_removed_versions_count() -> None:
     harness, figures = TrafficHarness(), list[tuple[str, list[str]]]()
     harness.traffic.on_counts.append(
-        lambda _, name, by_version, _source: figures.append((name, list(by_version)))
+        lambda _, name, rows, _source: figures.append((name, [row.version for row in rows]))
     )
     await harness.wait(5)
     harness.report("shop", counts(5), "unknown")
@@ -265,7 +265,7 @@ async def test_gateway_with_most_calls_counts_in_full(
 async def test_outvoted_consumer_keeps_its_uncapped_counts() -> None:
     harness, uncapped = TrafficHarness(), dict[str, Counts]()
     harness.traffic.on_counts.append(
-        lambda identity, _, some, _source: uncapped.update({identity: some["1"]})
+        lambda identity, _, rows, _source: uncapped.update({identity: rows[0].counts})
     )
 
     figures = await harness.run(a=counts(500), b=counts(500), unlucky=counts(500, 250))
