@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutStatus
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
 from waypost._protocol.traffic import (
     BUCKETS,
     REPORT_S,
@@ -186,6 +186,14 @@ class Run:
             if self.rollout.is_active:
                 self._report()
         return self
+
+    def outcome(self) -> RolloutState:
+        """Run until the rollout has ended, or only a person could make it continue."""
+        while self.rollout.state == "running" and (
+            self.new.scales or not self.status.instances_needed
+        ):
+            self.until(self.second + 10)
+        return self.rollout.state
 
     def _behavior(self, version: str) -> Version:
         return self.new if version == NEW else self.old

@@ -1,305 +1,265 @@
-"""Test the decisions of a rollout in simulations."""
+"""Test when a rollout takes a step, waits or fails, in simulations."""
 
-import random
-from collections import Counter
+from dataclasses import replace
 
 import pytest
-from msgspec.structs import replace
 
-from tests.unit.server.features.traffic.simulation import (
-    FAILING,
-    GOOD,
-    NEW,
-    OLD,
-    SLOW,
-    Reporter,
-    Run,
-    Service,
-    Version,
-)
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.traffic import Counts, bucket_of
-from waypost._server.features.traffic.rollouts.comparison import IDENTITIES_MAX
-from waypost._server.features.traffic.rollouts.progress import Progress, in_state
+from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
+from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.traffic import TrafficSource
 
-FAST = bucket_of(1_000_000)
+GOOD = Version(replicas=2)
+FAILING, SLOW = replace(GOOD, errors=0.2), replace(GOOD, slower=5)
+HOOKED = Version(has_hook=True)
+SILENT = [Consumer(lost_reports=1)]
 
 
-def run_of(new: Version, *rates: float, seed: int = 0, old: Version = GOOD) -> Run:
-    """Return a rollout with one identity for each rate of calls."""
-    rng = random.Random(seed)
-    service = Service(rng, new, old)
-    return Run(rng, [(f"c{at}", service.consumer(rate)) for at, rate in enumerate(rates)])
+def two_steps(hold_s: int) -> RolloutPlan:
+    return RolloutPlan(steps=(50, 100), hold_ms=hold_s * 1000)
 
 
-def fixed(new: Counts, old: Counts) -> Reporter:
-    return lambda _rule, _seconds: {NEW: new, OLD: old}
+SHORT = two_steps(20)
 
 
-FAKED_FAILURES = fixed(Counts(10**6, 10**6), Counts(10**8, 0, {FAST: 10**8}))
-FAKED_SUCCESSES = fixed(
-    Counts(10**6, 0, {FAST: 10**6}), Counts(10**6, 10**5, {FAST + 9: 9 * 10**5})
-)
+def test_steps_follow_the_hold_time_and_the_last_one_leaves_calls_to_compare() -> None:
+    run = Run(Version())
+
+    shares = [run.until(second).rule.shares for second in (119, 135, 265, 390, 520)]
+
+    assert shares == [{OLD: 100 - new, NEW: new} for new in (1, 10, 50, 95, 100)]
+    assert (run.rollout.state, run.rollout.decided_by) == ("completed", ("shop",))
 
 
-def with_reporter(run: Run, reporter: Reporter) -> Run:
-    return Run(run.rng, [*run.consumers, ("liar", reporter)])
+def test_last_step_below_100_stays() -> None:
+    run = Run(plan=RolloutPlan(steps=(10, 30), hold_ms=20_000))
 
-
-@pytest.mark.parametrize("count", [100, pytest.param(1_000, marks=pytest.mark.prove)])
-@pytest.mark.parametrize("new", [FAILING, SLOW], ids=["failing", "slow"])
-def test_bad_version_is_rolled_back_within_30_s(new: Version, count: int) -> None:
-    states = Counter(run_of(new, 200, seed=n).until(30).rollout.state for n in range(count))
-
-    print(states)
-    assert states["rolled_back"] >= 0.95 * count
-
-
-@pytest.mark.parametrize("count", [10, pytest.param(1_000, marks=pytest.mark.prove)])
-@pytest.mark.timeout(600)
-def test_equally_good_version_completes(count: int) -> None:
-    states = Counter(run_of(GOOD, 200, seed=n).until(900).rollout.state for n in range(count))
-
-    print(states)
-    assert states["completed"] >= 0.99 * count
-
-
-def test_steps_follow_the_hold_time() -> None:
-    run = run_of(GOOD, 200)
-
-    shares = [run.until(second).rule.shares for second in (119, 121, 241, 361)]
-
-    assert shares == [{OLD: 100 - new, NEW: new} for new in (1, 10, 50, 100)]
-    assert run.rollout.state == "completed"
-
-
-def test_late_clock_does_not_lengthen_the_hold_time() -> None:
-    run = Run(random.Random(0), [], hold_s=0)
-
-    assert run.progress.status("orders", -5).hold_left_ms == 0
-
-
-def test_last_step_below_100_is_held_and_stays() -> None:
-    run = run_of(GOOD, 200)
-    run = Run(run.rng, run.consumers, steps=(10, 30))
-
-    assert run.until(239).rollout.state == "running"
-    assert (run.until(241).rollout.state, run.rule.shares) == ("completed", {OLD: 70, NEW: 30})
+    assert (run.outcome(), run.rule.shares) == ("completed", {OLD: 70, NEW: 30})
 
 
 @pytest.mark.parametrize(("new", "words"), [(FAILING, "calls failed"), (SLOW, "its p90 was")])
 def test_rollback_restores_the_shares_and_gives_figures(new: Version, words: str) -> None:
-    run = run_of(new, 70, 70, 60).until(60)
+    run = Run(new).until(60)
 
     assert (run.rollout.state, run.rule.shares) == ("rolled_back", {OLD: 100, NEW: 0})
     assert words in run.rollout.why
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_outage_of_both_versions_causes_no_rollback(seed: int) -> None:
-    rng = random.Random(seed)
-    service = Service(rng, GOOD)
-    run = Run(rng, [("shop", service.consumer(200))]).until(rng.randrange(300))
+def test_hold_does_not_count_the_start_of_the_new_version() -> None:
+    run = Run(Version(replicas=0, scales=False), plan=SHORT)
+    run.launch(NEW, 4, start_s=40)
 
-    service.errors = {OLD: 0.3, NEW: 0.3}
-    run.until(run.second + 30)
-
-    assert run.rollout.state == "running"
+    assert run.until(59).rollout.step == 0
+    assert run.until(70).rollout.step == 1
 
 
-def test_fault_is_found_after_a_long_good_period() -> None:
-    rng = random.Random(0)
-    service = Service(rng, GOOD)
-    run = Run(rng, [("shop", service.consumer(50))], steps=(10, 100), hold_s=3_600).until(1_000)
+def test_hold_does_not_count_the_time_without_reports() -> None:
+    run = Run(Version(), plan=two_steps(60)).until(20)
 
-    service.errors[NEW] = 0.2
+    run.consumers = SILENT
+    run.until(65).consumers = [Consumer()]
 
-    assert run.until(1_040).rollout.state == "rolled_back"
-
-
-def quick(calls: int, *, client_errors: int = 0, overdue: int = 0) -> Counts:
-    return Counts(calls, 0, {FAST: calls} if calls else {}, client_errors, overdue)
+    assert run.until(80).rollout.step == 0
+    assert run.until(100).rollout.step == 1
 
 
-@pytest.mark.parametrize(
-    ("new", "old", "words"),
-    [
-        (quick(8, overdue=2), quick(990), "hangs more often"),
-        (quick(0, overdue=10), quick(990), "hangs more often"),
-        (quick(10, client_errors=10), quick(990, client_errors=99), "more client errors"),
-        (quick(80, overdue=20), quick(800, overdue=200), "passed"),
-        (quick(100, client_errors=50), quick(1_000, client_errors=500), "passed"),
-        (quick(100, client_errors=4), quick(1_000), "passed"),
-    ],
-)
-def test_hangs_and_client_errors_are_compared(new: Counts, old: Counts, words: str) -> None:
-    run = Run(random.Random(0), [("shop", fixed(new, old))])
+def test_calls_of_the_step_before_do_not_pass_a_step() -> None:
+    run = Run(Version(), plan=two_steps(0))
+    while not run.rollout.step:
+        run.until(run.second + 1)
 
-    assert words in run.until(30 if words != "passed" else 400).rollout.why
+    assert run.until(run.second + 5).rollout.state == "running"
 
 
 @pytest.mark.parametrize(
-    ("new", "old"),
+    ("run", "words"),
     [
-        (Counts(100, 0, {bucket_of(49 * 10**8): 100}, overdue=9), {bucket_of(45 * 10**8): 100}),
-        (Counts(100, 0, {FAST: 100}, overdue=5), {FAST: 1_000, bucket_of(60 * 10**9): 90}),
+        (Run(consumers=SILENT), "No consumer or provider reports"),
+        (Run(GOOD, HOOKED, SILENT), f"No calls to version {NEW} are reported"),
+        (Run(HOOKED, Version(), SILENT, SHORT), "No calls to the old version are reported"),
+        (Run(consumers=[Consumer(is_newcomer=True)]), "Name them with --witness"),
+        (Run(plan=RolloutPlan(witnesses=("typo",))), "None of the named witnesses"),
+        (Run(Version(replicas=0, scales=False)), "no healthy instance"),
     ],
-    ids=["slow service", "long polls from before a step"],
+    ids=["nobody", "old only", "new only", "newcomer", "witness", "no instance"],
 )
-def test_usual_long_calls_are_no_hangs(new: Counts, old: dict[int, int]) -> None:
-    counts = Counts(sum(old.values()), 0, old, overdue=50 * (FAST in old))
-    run = Run(random.Random(0), [("shop", fixed(new, counts))])
+def test_rollout_without_evidence_explains_and_ends_within_a_minute(run: Run, words: str) -> None:
+    assert words in run.until(30).status.waiting
 
-    assert run.until(400).rollout.state == "completed"
-
-
-def test_single_burst_of_errors_causes_no_rollback() -> None:
-    run = run_of(GOOD, 200).until(1)
-
-    run.progress.add("c0", {NEW: Counts(30, 30), OLD: Counts(300, 0, {FAST: 300})})
-
-    assert run.until(600).rollout.state == "completed"
+    assert (run.until(60).rollout.state, run.rule.shares[NEW]) == ("rolled_back", 0)
+    assert words in run.rollout.why
 
 
-def test_tiny_differences_cause_no_rollback_under_heavy_traffic() -> None:
-    calls = 10**6
-    new = Counts(calls, 500, {bucket_of(2_000_000): calls - 500})
-    run = Run(random.Random(0), [("shop", fixed(new, Counts(calls, 0, {FAST: calls})))])
+def test_stall_timeout_allows_a_slow_start() -> None:
+    run = Run(Version(replicas=0, scales=False), plan=RolloutPlan(stall_timeout_ms=300_000))
+    run.launch(NEW, 4, start_s=200)
 
-    assert run.until(400).rollout.state == "completed"
-
-
-def test_consumers_with_different_workloads_are_not_compared() -> None:
-    def report(new: int, old: int, bucket: int) -> Reporter:
-        return fixed(Counts(new, 0, {bucket: new}), Counts(old, 0, {bucket: old}))
-
-    consumers = [("batch", report(900, 100, FAST + 20)), ("shop", report(100, 9_000, FAST))]
-
-    assert Run(random.Random(0), consumers).until(400).rollout.state == "completed"
+    assert run.until(800).rollout.state == "completed"
 
 
-@pytest.mark.parametrize(
-    ("rates", "has_instance", "words"),
-    [
-        ((), True, "No consumer or provider reports traffic"),
-        ((2,), True, "Too little traffic"),
-        ((200,), False, "no healthy instance"),
-    ],
-)
-def test_waiting_rollout_reports_the_reason(
-    rates: tuple[float, ...], has_instance: bool, words: str
-) -> None:
-    run = run_of(GOOD, *rates)
-    run.has_instance = has_instance
+def test_little_traffic_is_not_a_stall() -> None:
+    run = Run(Version(), consumers=[Consumer(calls_per_s=1)]).until(600)
 
-    assert (run.until(500).rollout.state, run.rollout.step) == ("running", 0)
-    assert words in run.waiting
+    assert (run.rollout.state, run.rollout.step) == ("running", 0)
+    assert "Too little traffic" in run.status.waiting
 
 
-def test_rollout_waits_without_calls_to_the_old_version() -> None:
-    run = Run(random.Random(0), [("shop", fixed(Counts(99, 0, {FAST: 99}), Counts()))]).until(500)
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_deadline_ends_a_rollout(is_paused: bool) -> None:
+    plan = RolloutPlan(steps=(1,), hold_ms=1_000, deadline_ms=100_000)
+    run = Run(consumers=[Consumer(calls_per_s=1)], plan=plan)
+    if is_paused:
+        run.pause()
 
-    assert run.rollout.step == 0
-    assert "cannot be compared" in run.waiting
+    assert run.until(99).rollout.is_active
+    assert run.until(101).rollout.state == "rolled_back"
+    assert ("paused" if is_paused else "Too little traffic") in run.rollout.why
+
+
+def test_rollout_does_not_complete_without_the_old_version() -> None:
+    run = Run(Version(), plan=SHORT).until(35)
+
+    run.stop(run.of(OLD))
+
+    assert run.outcome() == "rolled_back"
+    assert "old version has no healthy instance" in run.rollout.why
 
 
 def test_rollout_waits_while_both_versions_fail_every_call() -> None:
-    run = run_of(Version(errors=1), 200, old=Version(errors=1)).until(500)
+    run = Run(Version(errors=1), Version(errors=1)).until(200)
 
     assert (run.rollout.state, run.rollout.step) == ("running", 0)
-    assert "Both versions fail" in run.waiting
+    assert "Both versions fail" in run.status.waiting
 
 
-def test_version_that_loses_its_instances_is_rolled_back() -> None:
-    run = run_of(GOOD, 200).until(10)
+@pytest.mark.parametrize("version", [OLD, NEW])
+def test_suspect_version_stops_the_hold_but_causes_no_rollback(version: str) -> None:
+    run = Run(Version(), plan=SHORT)
+    for each in run.of(version):
+        each.is_suspect = True
 
-    run.has_instance = False
-
-    assert run.until(69).rollout.state == "running"
-    assert run.until(71).rollout.state == "rolled_back"
-
-
-def test_one_identity_cannot_force_a_rollback() -> None:
-    runs = [with_reporter(run_of(GOOD, 200, seed=n), FAKED_FAILURES).until(60) for n in range(30)]
-
-    assert {(run.rollout.state, run.rollout.disputed_by) for run in runs} == {("paused", "liar")}
+    assert (run.until(200).rollout.step, run.rollout.state) == (0, "running")
+    for each in run.of(version):
+        each.is_suspect = False
+    assert run.until(215).rollout.step == 0
+    assert run.outcome() == "completed"
 
 
-def test_subjects_of_one_rule_cannot_force_a_rollback() -> None:
-    honest = run_of(GOOD, 200)
-    liars = [(f"s{number}@guest", FAKED_FAILURES) for number in range(3)]
-    run = Run(honest.rng, [*honest.consumers, *liars]).until(60)
-    assert (run.rollout.state, run.rollout.disputed_by) == ("paused", "@guest")
+def test_step_waits_for_its_share_of_the_instances() -> None:
+    run = Run(Version(replicas=1, scales=False), plan=RolloutPlan(hold_ms=30_000)).until(200)
 
-    rule = replace(run.rule, rollout=replace(run.rollout, overruled=("@guest",)))
-    run.write(in_state(rule, "running", "", 60_000))
-
-    assert run.until(500).rollout.state == "completed"
+    assert (run.rule.shares[NEW], run.status.instances_needed) == (10, 2)
+    assert "needs 2 healthy instances for 50%" in run.status.waiting
+    run.launch(NEW, 1)
+    assert (run.until(300).rule.shares[NEW], run.status.instances_needed) == (50, 4)
 
 
-def test_subjects_of_the_only_rule_check_each_other() -> None:
-    def in_one_rule(run: Run) -> Run:
-        return Run(run.rng, [(f"{name}@prod", each) for name, each in run.consumers])
+def test_plan_can_require_fewer_instances() -> None:
+    plan = RolloutPlan(hold_ms=0, instances=1)
 
-    run = in_one_rule(with_reporter(run_of(GOOD, 200), FAKED_FAILURES)).until(60)
-
-    assert (run.rollout.state, run.rollout.disputed_by) == ("paused", "liar@prod")
-    assert in_one_rule(run_of(FAILING, 100, 100)).until(40).rollout.state == "rolled_back"
+    assert Run(Version(replicas=1, scales=False), plan=plan).outcome() == "completed"
 
 
-def test_overruled_identity_is_ignored() -> None:
-    run = with_reporter(run_of(GOOD, 200), FAKED_FAILURES).until(60)
+@pytest.mark.parametrize(("errors", "share"), [(0.2, 50), (1, 0)])
+def test_rollback_overloads_a_shrunken_old_version_only_for_a_broken_one(
+    errors: float, share: float
+) -> None:
+    run = Run(Version(errors=errors), plan=SHORT)
+    run.stop(run.of(OLD)[1:])
 
-    rule = replace(run.rule, rollout=replace(run.rollout, overruled=("liar",)))
-    run.write(in_state(rule, "running", "", 60_000))
-
-    assert run.until(500).rollout.state == "completed"
-
-
-def test_one_identity_cannot_hide_a_bad_version() -> None:
-    assert with_reporter(run_of(FAILING, 100, 100), FAKED_SUCCESSES).until(90).rule.shares[NEW] == 0
+    assert (run.outcome(), run.rule.shares[NEW]) == ("rolled_back", share)
+    assert "shrunk from 4 to 1" in run.status.warning
 
 
-def test_only_busy_consumer_decides_alone() -> None:
-    assert run_of(FAILING, 200, 1).until(40).rollout.state == "rolled_back"
+def test_restart_begins_the_hold_again_and_three_roll_back() -> None:
+    run = Run(Version(), plan=two_steps(60))
+
+    for second in 50, 100:
+        run.until(second).of(NEW)[0].incarnation += 1
+    assert (run.until(150).rollout.step, run.rollout.state) == (0, "running")
+    run.stop(run.of(NEW)[:1])
+    run.launch(NEW, 1)
+
+    assert run.until(165).rollout.state == "rolled_back"
+    assert "restarted" in run.rollout.why
+
+
+def test_restarts_of_both_versions_cause_no_rollback() -> None:
+    run = Run(Version(), plan=SHORT).until(10)
+
+    for each in run.replicas:
+        each.incarnation += 1
+
+    assert run.outcome() == "completed"
+
+
+def test_scaling_in_and_out_is_not_a_restart() -> None:
+    run = Run(Version(replicas=6), plan=two_steps(60)).until(10)
+
+    run.stop(run.of(NEW)[2:])
+
+    assert run.outcome() == "completed"
 
 
 def test_paused_rollout_keeps_its_step_but_still_rolls_back() -> None:
-    good, bad = run_of(GOOD, 200), run_of(FAILING, 200)
-    for run in good, bad:
-        run.write(in_state(run.rule, "paused", "", 0))
+    good, bad = Run(), Run(FAILING)
+    good.pause()
+    bad.pause()
 
-    assert good.until(300).rule.shares[NEW] == 1
-    assert bad.until(300).rollout.state == "rolled_back"
-
-
-def test_restarted_node_needs_new_calls_before_the_next_step() -> None:
-    run = run_of(GOOD, 200).until(119)
-
-    run.progress = Progress(run.rule, 119_000)
-
-    assert run.until(130).rollout.step == 0
-    assert run.until(160).rollout.step == 1
+    assert good.until(200).rule.shares[NEW] == 1
+    assert bad.until(200).rollout.state == "rolled_back"
 
 
-def test_identities_above_the_limit_still_count() -> None:
-    def idle(_rule: RoutingRule, _seconds: float) -> dict[str, Counts]:
-        return {}
+@pytest.mark.parametrize("new", [FAILING, Version(replicas=0, scales=False)])
+def test_plan_can_pause_instead_of_rolling_back(new: Version) -> None:
+    run = Run(new, plan=RolloutPlan(on_failure="pause")).until(200)
 
-    run = run_of(FAILING, 200)
-    run = Run(run.rng, [*((f"idle{n}", idle) for n in range(IDENTITIES_MAX)), *run.consumers])
-    for name, _ in run.consumers[:-1]:
-        run.progress.add(name, {})
-
-    assert run.until(40).rollout.state == "rolled_back"
+    assert (run.rollout.state, run.rule.shares[NEW]) == ("paused", 1)
+    assert f"Version {NEW}" in run.rollout.why
 
 
-def test_rollout_waits_while_a_version_is_only_suspect() -> None:
-    run = run_of(GOOD, 200)
-    run.is_confirmed = False
+def test_restarted_node_holds_the_step_again() -> None:
+    run = Run().until(119)
 
-    assert (run.until(200).rollout.step, run.rollout.state) == (0, "running")
-    assert "only suspect" in run.waiting
-    run.is_confirmed = True
-    assert run.until(205).rollout.step == 0  # The calls of the meantime do not count.
-    assert run.until(300).rollout.step == 1
+    run.restart_node()
+
+    assert run.until(235).rollout.step == 0
+    assert run.until(250).rollout.step == 1
+
+
+def test_each_step_needs_its_own_pass_of_the_external_check() -> None:
+    run = Run(Version(), plan=RolloutPlan(hold_ms=0, check_url="http://127.0.0.1/")).until(60)
+    assert (run.rollout.step, run.status.waiting) == (0, "Waiting for the external check to pass.")
+
+    run.progress.note_check("")
+
+    assert run.until(120).rollout.step == 1
+
+
+def test_three_consecutive_failures_of_the_external_check_roll_back() -> None:
+    run = Run(plan=RolloutPlan(check_url="http://127.0.0.1/"))
+    for failure in "x", "x", "", "x", "x":
+        run.progress.note_check(failure)
+    assert run.until(1).rollout.state == "running"
+
+    run.progress.note_check("The status was 500.")
+
+    assert run.until(2).rollout.state == "rolled_back"
+    assert run.rollout.why.endswith("The status was 500.")
+
+
+@pytest.mark.parametrize(
+    ("source", "has_hook", "unseen"),
+    [
+        ("grpc", False, "Not seen: client errors, latency, callers that do not report."),
+        ("python", False, "slowest calls, restarts. Not seen: callers that do not report."),
+        ("grpc", True, "Compared: errors, client errors, latency, slowest calls, restarts."),
+    ],
+)
+def test_verdict_lists_what_was_not_seen(
+    source: TrafficSource, has_hook: bool, unseen: str
+) -> None:
+    version = Version(has_hook=has_hook)
+    run = Run(version, version, [Consumer(source=source)], SHORT)
+
+    assert run.outcome() == "completed"
+    assert run.rollout.why.endswith(unseen)

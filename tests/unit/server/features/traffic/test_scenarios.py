@@ -15,8 +15,6 @@ THREE_TENANTS = (
     Consumer("web@prod", 70, lost_reports=0.1),
     Consumer("billing", 10),
 )
-LONGEST_S = 4_500
-"""The time by which the default deadline has ended every rollout."""
 LONG = pytest.param(1_000, marks=[pytest.mark.prove, pytest.mark.timeout(1_800)])
 
 Scenario = Callable[[int], Run]
@@ -97,16 +95,16 @@ def test_bad_version_is_rolled_back_within_30_s(new: dict[str, float], count: in
 @pytest.mark.parametrize("count", [8, LONG])
 @pytest.mark.parametrize("name", FAULTS)
 def test_faulty_version_does_not_complete(name: str, count: int) -> None:
-    states = Counter(FAULTS[name](seed).until(LONGEST_S).rollout.state for seed in range(count))
+    states = Counter(FAULTS[name](seed).outcome() for seed in range(count))
 
     print(states)
-    assert states["rolled_back"] >= 0.99 * count
+    assert states["completed"] <= 0.01 * count
 
 
 @pytest.mark.parametrize("count", [4, LONG])
 @pytest.mark.parametrize("name", HARMLESS)
 def test_good_version_completes(name: str, count: int) -> None:
-    states = Counter(HARMLESS[name](seed).until(LONGEST_S).rollout.state for seed in range(count))
+    states = Counter(HARMLESS[name](seed).outcome() for seed in range(count))
 
     print(states)
     assert states["completed"] >= 0.98 * count

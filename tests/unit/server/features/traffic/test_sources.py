@@ -1,28 +1,13 @@
-"""How figures and rollouts combine the reports of the consumers' side and of providers."""
+"""How the figures combine the reports of the consumers' side and of providers."""
 
-import random
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.server.features.traffic.simulation import (
-    FAILING,
-    GOOD,
-    NEW,
-    OLD,
-    SLOW,
-    Reporter,
-    Run,
-    Service,
-    Version,
-)
-from tests.unit.server.features.traffic.test_progress import FAST, fixed, quick
 from tests.unit.server.features.traffic.test_traffic import TrafficHarness, counts, current_of
 from waypost._protocol.diagnostics import ServiceTraffic
-from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import (
     CallCounts,
     Counts,
@@ -235,118 +220,6 @@ async def test_statuses_are_bounded_and_client_errors_displace_no_failure() -> N
     assert len(figures.statuses) == STATUSES_MAX + 1
     assert list(figures.statuses)[:2] == ["unknown", "500"]
     assert sum(count for status, count in figures.statuses.items() if status[0] != "4") == 120
-
-
-def only(version: str, reporter: Reporter) -> Reporter:
-    return lambda rule, seconds: {version: reporter(rule, seconds)[version]}
-
-
-def untimed(reporter: Reporter) -> Reporter:
-    def report(rule: RoutingRule, seconds: float) -> dict[str, Counts]:
-        return {name: replace(each, latency={}) for name, each in reporter(rule, seconds).items()}
-
-    return report
-
-
-def reporters(service: Service, source: str, rate: float = 200) -> list[tuple[str, Reporter]]:
-    if source == "provider":
-        halves = [(version, service.consumer(rate / 2)) for version in (OLD, OLD, NEW, NEW)]
-        return [(f"provider:{version}", only(version, each)) for version, each in halves]
-    reporter = service.consumer(rate)
-    return [(f"{source}:shop", untimed(reporter) if source == "grpc" else reporter)]
-
-
-def run_with(new: Version, sources: Sequence[str], seed: int = 0) -> Run:
-    service = Service(rng := random.Random(seed), new)
-    return Run(rng, [each for source in sources for each in reporters(service, source)])
-
-
-@pytest.mark.parametrize("count", [10, pytest.param(500, marks=pytest.mark.prove)])
-@pytest.mark.parametrize(
-    ("new", "sources"),
-    [
-        *((new, [source]) for new in (FAILING, SLOW) for source in ("provider", "log", "envoy")),
-        (FAILING, ["grpc"]),
-        (SLOW, ["grpc", "provider"]),
-    ],
-)
-def test_each_source_rolls_back_within_60_s(new: Version, sources: list[str], count: int) -> None:
-    runs = [run_with(new, sources, seed).until(60) for seed in range(count)]
-    whys = [run.rollout.why for run in runs if run.rollout.state == "rolled_back"]
-
-    print(len(whys), "of", count)
-    assert len(whys) >= 0.98 * count
-    assert all(why.endswith(f"Reported by: {sources[-1]}.") for why in whys)
-
-
-@pytest.mark.parametrize("count", [2, pytest.param(300, marks=pytest.mark.prove)])
-def test_good_version_completes_with_provider_reports(count: int) -> None:
-    whys = Counter(run_with(GOOD, ["provider"], n).until(900).rollout.why for n in range(count))
-
-    print(whys)
-    assert whys["Every step passed."] >= 0.99 * count
-
-
-def test_completed_rollout_says_that_it_has_not_compared_the_latency() -> None:
-    assert "latency was not compared" in run_with(SLOW, ["grpc"]).until(900).rollout.why
-
-
-def test_providers_roll_back_although_the_reporting_consumer_sees_no_fault() -> None:
-    run = run_with(FAILING, ["provider"])
-    run = Run(run.rng, [*run.consumers, ("shop", fixed(quick(100), quick(1_000)))])
-
-    assert run.until(60).rollout.state == "rolled_back"
-
-
-def test_overruling_an_identity_does_not_silence_it_as_a_provider() -> None:
-    run = run_with(FAILING, ["provider"])
-    run.write(replace(run.rule, rollout=replace(run.rollout, overruled=(OLD, NEW))))
-
-    assert run.until(60).rollout.state == "rolled_back"
-
-
-def test_call_that_both_sides_report_counts_once_toward_a_step() -> None:
-    both = fixed(quick(2), quick(2))
-    run = Run(random.Random(0), [("shop", both), ("provider:", both)], steps=(50, 100), hold_s=0)
-
-    assert "Too little traffic" in run.until(100).waiting
-    figures = run.progress.status("orders", 0).new
-    assert figures is not None
-    assert (figures.requests, figures.unaccounted) == (40, 0)
-    assert figures.sources == ("python", "provider")
-
-
-@pytest.mark.parametrize("new", [FAILING, SLOW], ids=["failing", "slow"])
-def test_probes_do_not_hide_a_fault(new: Version) -> None:
-    run = run_with(new, ["provider"])
-    run = Run(run.rng, [*run.consumers, ("provider:", fixed(quick(10), quick(10)))])
-
-    assert run.until(60).rollout.state == "rolled_back"
-
-
-def test_probes_do_not_pass_the_first_step() -> None:
-    run = Run(random.Random(0), [("provider:", fixed(quick(5), quick(5)))]).until(600)
-
-    assert run.rollout.step == 0
-    assert "Too little traffic" in run.waiting
-
-
-@pytest.mark.parametrize("begins_s", range(20, 25))
-@pytest.mark.parametrize("phases", [(0, 4), (4, 0), (1, 3), (3, 1)])
-def test_shared_outage_causes_no_rollback_whenever_providers_report(
-    begins_s: int, phases: tuple[int, int]
-) -> None:
-    def provider(version: str) -> Reporter:
-        def report(_rule: RoutingRule, _seconds: float) -> dict[str, Counts]:
-            errors = 100 * sum(0 < run.second - ago - begins_s <= 12 for ago in range(5))
-            return {version: Counts(1_000, errors, {FAST: 1_000 - errors})}
-
-        return report
-
-    run = Run(random.Random(0), [("provider:", provider(OLD)), ("provider:", provider(NEW))])
-    run._phases = list(phases)
-
-    assert run.until(60).rollout.state == "running"
 
 
 @pytest.mark.parametrize(
