@@ -160,7 +160,8 @@ GROUPS: Final = {
         Definition(
             "waypost_traffic_errors_total",
             "counter",
-            "Reported attempts that failed, timed out or were rejected because of overload.",
+            "Reported attempts that failed, timed out or were rejected because of overload. A call "
+            'that found no instance counts as an attempt with the version "(no instance)".',
             ("service", "version", "source"),
         ),
         Definition(
@@ -174,12 +175,6 @@ GROUPS: Final = {
             "counter",
             "Reported errors and client errors by status, such as 503, UNAVAILABLE or timeout.",
             ("service", "version", "source", "status"),
-        ),
-        Definition(
-            "waypost_traffic_no_instance_total",
-            "counter",
-            "Reported calls that found no instance, and therefore had no attempt.",
-            ("service", "source"),
         ),
         Definition(
             "waypost_traffic_unaccounted_ratio",

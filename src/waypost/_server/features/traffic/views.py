@@ -37,6 +37,8 @@ EXPORTED_MAX: Final = 1_000
 """The maximum number of versions, times their sources, in the metrics. It bounds cardinality."""
 _EXPORTED_BUCKETS: Final = range(6, 60, BUCKETS_PER_DOUBLING)
 """The buckets that Prometheus receives, which double from 0.4 ms to 52 s."""
+_NO_INSTANCE_LABEL: Final = "(no instance)"
+"""The version of the calls that found no instance. An error rate must include them."""
 UNKNOWN_LISTED_MAX: Final = 10
 """The number of called but unknown services in the overview, which must not hide the real ones."""
 _K = TypeVar("_K", str, tuple[str, str])
@@ -174,12 +176,11 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     async for name, version, source, sums in cooperatively(store.own_counts()):
         if not shows(name):
             continue
-        if len(samples["no_instance" if version == NO_VERSION else "requests"]) == EXPORTED_MAX:
+        if len(samples["requests"]) == EXPORTED_MAX:
             unlisted += 1
-        elif version == NO_VERSION:
-            samples["no_instance"].append(({"service": name, "source": source}, sums.requests))
         else:
-            labels = {"service": name, "version": version, "source": source}
+            shown = _NO_INSTANCE_LABEL if version == NO_VERSION else version
+            labels = {"service": name, "version": shown, "source": source}
             samples["requests"].append((labels, sums.requests))
             samples["errors"].append((labels, sums.errors))
             samples["client_errors"].append((labels, sums.client_errors))
@@ -201,7 +202,6 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
         metric("waypost_traffic_errors_total", samples["errors"]),
         metric("waypost_traffic_client_errors_total", samples["client_errors"]),
         metric("waypost_traffic_statuses_total", samples["statuses"]),
-        metric("waypost_traffic_no_instance_total", samples["no_instance"]),
         metric("waypost_traffic_unaccounted_ratio", samples["unaccounted"][:EXPORTED_MAX]),
         metric("waypost_traffic_overdue_total", samples["overdue"]),
         metric("waypost_traffic_latency_seconds", samples["latency"]),

@@ -169,7 +169,7 @@ async def test_calls_without_an_instance_are_errors(service: str) -> None:
     assert (current_of(traffic).error_rate, current_of(traffic).statuses) == (1, {"no_instance": 7})
     assert (traffic.versions, traffic.is_partial) == ([], False)
     assert [(row.consumer, row.current.errors) for row in traffic.consumers or ()] == [("shop", 7)]
-    assert await samples_of(harness, "no_instance_total", "service") == {service: 7}
+    assert await samples_of(harness, "errors_total", "service") == {service: 7}
 
 
 @pytest.mark.parametrize(
