@@ -29,6 +29,7 @@ from waypost._protocol.traffic import (
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.features.traffic.rollouts.transitions import at_step, in_state
+from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.tenants import tenant_of
 from waypost.model import Health, Instance, Record
 
@@ -143,6 +144,8 @@ class Run:
 
     @property
     def status(self) -> RolloutStatus:
+        if not self.rollout.is_active:
+            return status_of("orders", self.rule, self.second * 1000)
         return self.progress.status("orders", self.second * 1000)
 
     def of(self, version: str) -> list[Replica]:

@@ -56,9 +56,9 @@ def test_hold_does_not_count_the_time_without_reports() -> None:
     run = Run(Version(), plan=two_steps(60)).until(20)
 
     run.consumers = SILENT
-    run.until(65).consumers = [Consumer()]
+    run.until(55).consumers = [Consumer()]
 
-    assert run.until(80).rollout.step == 0
+    assert run.until(70).rollout.step == 0
     assert run.until(100).rollout.step == 1
 
 

@@ -18,21 +18,28 @@ class Observation:
     A version without calls is not evidence of a blind spot while its share explains the silence.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_warm_up: bool) -> None:
         self.held_ms = 0
         """The time in this step for which the new version was healthy and observed."""
         self.pending_ms = 0
         """The healthy time since the last report, which counts once the next report arrives."""
-        self.blind_ms = 0
+        self._uncovered_ms = 0
         """The time since the last report that covered both versions."""
+        self._uncalled_ms = 0
+        """The time since both versions last had a call."""
         self.has_reports = False
         """Whether any believable report has arrived."""
         self._missed_new = self._missed_old = 0.0
         """The calls that each version should have had since its last reported call."""
         self._has_new = self._has_old = False
-        """Whether each version has had a call within ``blind_ms``. A provider reports only one."""
-        self._is_warmed_up = False
-        """Whether the new version has had a call after the plan's warm-up."""
+        """Whether each version has had a call within that time. A provider reports only one."""
+        self._is_warmed_up = not has_warm_up
+
+    @property
+    def blind_ms(self) -> int:
+        """The time for which the versions could not be compared."""
+        is_silent = self.is_new_silent or self.is_old_silent
+        return self._uncalled_ms if is_silent else self._uncovered_ms
 
     @property
     def is_new_silent(self) -> bool:
@@ -56,12 +63,14 @@ class Observation:
         self._has_new, self._has_old = self._has_new or new > 0, self._has_old or old > 0
         if not (self.is_new_silent or self.is_old_silent):
             self.held_ms += self.pending_ms * self._is_warmed_up
-            self.pending_ms = self.blind_ms = 0
-            self._has_new = self._has_old = False
+            self.pending_ms = self._uncovered_ms = 0
+        if self._has_new and self._has_old:
+            self._uncalled_ms, self._has_new, self._has_old = 0, False, False
 
     def advance(self, elapsed_ms: int, *, is_healthy: bool) -> None:
         """Let time pass while the new version has a share and an instance."""
-        self.blind_ms += elapsed_ms
+        self._uncovered_ms += elapsed_ms
+        self._uncalled_ms += elapsed_ms
         self.pending_ms = min(self.pending_ms + elapsed_ms, COVERED_MS_MAX) if is_healthy else 0
 
     def hold_again(self) -> None:

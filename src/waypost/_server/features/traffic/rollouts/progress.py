@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.durations import format_duration
 from waypost._protocol.rollouts import RolloutStatus
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.rollouts import verdicts
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler, count_of
@@ -27,6 +27,7 @@ from waypost._server.features.traffic.rollouts.transitions import (
 )
 from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Finding, Witnesses
 from waypost._server.features.traffic.sums import Sums, merge
+from waypost._server.tenants import tenant_of
 
 CALLS_MIN: Final = 50
 """The number of calls that the new version must serve without an error in each step.
@@ -88,7 +89,8 @@ class Progress:
         self._began_ms = now_ms
         """The time from which this node has compared calls."""
         self._fleet, self._sampler = Fleet(), Sampler(rollout)
-        self._witnesses, self._observation = Witnesses(rollout, may_operate), Observation()
+        self._witnesses = Witnesses(rollout, may_operate)
+        self._observation = Observation(has_warm_up=rollout.plan.warm_up_ms > 0)
         self._restarts = Restarts([rollout.version]), Restarts(rollout.baseline)
         self._new, self._old = _Step(), _Step()
         self._absent_ms = 0
@@ -146,7 +148,8 @@ class Progress:
             witnesses.add_called(identity, samples)
         if is_believed:
             self._sampler.count(rows, now_ms, is_provider=is_provider)
-            if not (is_provider and rollout.plan.witnesses):
+            # Only named witnesses can pass a step, and a disputing tenant avoids the new version.
+            if not (rollout.plan.witnesses if is_provider else _disputes(identity, rollout)):
                 self._observation.add(samples, self.share)
 
     def note_check(self, failure: str) -> None:
@@ -215,7 +218,7 @@ class Progress:
         self._witnesses.update((now_ms - self._began_ms) / 1000)
         # A report that arrives early in a step has calls from the step before. And if the old
         # version may be dead, any version looks good in comparison with it.
-        is_early = rollout.step and now_ms - rollout.since_ms < REPORT_S * 1000
+        is_early = rollout.step and now_ms - rollout.since_ms <= REPORT_S * 1000
         if is_early or not (is_healthy and has_instance):
             self._witnesses.count_again()
         if self._witnesses.finding is None:
@@ -346,11 +349,12 @@ class Progress:
             return lack
         if witnesses.is_doubtful:
             return f"Version {version} may be worse. Waiting for more calls."
-        if rollout.step + 1 < len(plan.steps):
-            if shortage := self._shortage(rollout.step + 1):
-                return shortage
-        elif witnesses.is_warming_up:
+        steps_left = len(plan.steps) - rollout.step - 1
+        # Small steps would take long to warm an instance up, and the last has few old calls.
+        if steps_left <= 1 and witnesses.is_warming_up:
             return f"Version {version} is slower, but may still be warming up."
+        if steps_left and (shortage := self._shortage(rollout.step + 1)):
+            return shortage
         if plan.check_url and not self._is_checked:
             return f"Waiting for the external check to pass. {self._check_failure}".strip()
         return ""
@@ -364,3 +368,7 @@ class Progress:
         if old < OLD_CALLS_MIN:
             return f"Too little traffic: the old version has had {old} of {OLD_CALLS_MIN} calls."
         return ""
+
+
+def _disputes(identity: str, rollout: Rollout) -> bool:
+    return tenant_of(identity) == rollout.disputed_by
