@@ -15,12 +15,13 @@ import waypost
 from tests.support.agents import running
 from tests.support.nacos_peer import Peer
 from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.routing import lasting_rollout
 from tests.support.secured import allow, bearer, connection_string_for, subject
 from tests.support.waiting import wait_until
 from waypost._balance import DEFAULT_POLICY
 from waypost._client.registry import core_of
 from waypost._protocol.commands import Register, SetRouting
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.routing import RoutingRule
 from waypost._server.api.consul.catalog_view import is_passing
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
@@ -41,7 +42,7 @@ class Tenants(NamedTuple):
 
 
 async def pause(server: LocalServer, disputed_by: str = "") -> None:
-    rollout = Rollout("new", {"old": 100.0}, state="paused", disputed_by=disputed_by)
+    rollout = lasting_rollout("new", "old", state="paused", disputed_by=disputed_by)
     await server.registry.write_as_node([SetRouting("web", RoutingRule(SHARES, rollout=rollout))])
 
 

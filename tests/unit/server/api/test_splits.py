@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.native_peer import Peer, refusal
 from tests.support.nodes import LocalServer
+from tests.support.routing import lasting_rollout
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import enforce, token_for
 from waypost._protocol import wire
@@ -28,10 +29,7 @@ GRANTS = {
 
 
 def rolling(**progress: Any) -> RoutingRule:
-    return RoutingRule(
-        SHARES,
-        rollout=Rollout("2", {"1": 100}, RolloutPlan(steps=(5, 100), hold_ms=1_000), **progress),
-    )
+    return RoutingRule(SHARES, rollout=lasting_rollout("2", "1", **progress))
 
 
 def bearer(name: str) -> dict[str, str]:

@@ -10,6 +10,7 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, Discovery
 
 import waypost
 from tests.support.nodes import LocalServer
+from tests.support.routing import lasting_rollout
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
@@ -44,7 +45,7 @@ async def split(site: LocalServer, **shares: float) -> None:
 
 
 async def roll_out(site: LocalServer, state: RolloutState, **shares: float) -> None:
-    rollout = Rollout("new", {"old": 100.0}, state=state)
+    rollout = lasting_rollout("new", "old", state=state)
     await site.features.routing.write("orders", RoutingRule(shares, rollout=rollout))
 
 
