@@ -103,6 +103,8 @@ class Comparison:
         """The latency of the calls to cold instances, since there were last none."""
         self._new, self._old, self._usual = Counts(), Counts(), Counts()
         self._paths: dict[Path, _Timings] = {}
+        self._skew = 1.0
+        """The factor by which the pending calls may understate the new version's current share."""
         self.compared_in = 0
         """The latest report interval in which calls were compared."""
         self.calls = self.good = self.reported = 0
@@ -141,8 +143,12 @@ class Comparison:
         for evidence in self.evidence.values():
             evidence.begin_step()
 
-    def compare(self, interval: int) -> bool:
-        """Turn the pending calls into evidence. Return False unless both versions have some."""
+    def compare(self, interval: int, odds_min: float = 0) -> bool:
+        """Turn the pending calls into evidence. Return False unless both versions have some.
+
+        ``odds_min`` is the ratio of new to old calls since a rise of the share that the pending
+        calls may span. An outage after the rise hits the versions in that ratio.
+        """
         new, old = self._new, self._old
         if not ((new.requests or new.overdue) and old.requests):
             return False
@@ -152,6 +158,7 @@ class Comparison:
         self.compared_in = interval
         self._new, self._old = Counts(), Counts()
         self._usual.add(old)
+        self._skew = max(1, odds_min * old.requests / max(new.requests, 1))
         self.good_in_step += new.requests - new.errors
         self.old_in_step += old.requests
         self._compare_errors(new, old)
@@ -164,7 +171,7 @@ class Comparison:
         return True
 
     def _compare_errors(self, new: Counts, old: Counts) -> None:
-        odds, margin = ERROR_FACTOR * new.requests / old.requests, self._error_margin
+        odds, margin = ERROR_FACTOR * self._skew * new.requests / old.requests, self._error_margin
         self.evidence["errors"].add(new.errors, old.errors + margin * old.requests, odds)
         # A repair can turn an error into the client error that was always due.
         repaired = _repaired(new.errors, new.requests, old.errors, old.requests)
@@ -183,7 +190,7 @@ class Comparison:
             self.evidence["overdue"].add(
                 new.overdue,
                 old.overdue + (self._error_margin + repaired) * old_begun,
-                ERROR_FACTOR * _begun(new) / old_begun,
+                ERROR_FACTOR * self._skew * _begun(new) / old_begun,
             )
 
     def _compare_latency(self, timings: _Timings, all_old: Counts, repaired: float) -> None:
@@ -209,7 +216,7 @@ class Comparison:
             self.evidence[signal].add(
                 _count_above(warm, limit),
                 slow_old + repaired * old_count,
-                warm_count / old_count,
+                self._skew * warm_count / old_count,
             )
         if cold_count and repaired <= _REPAIRED_MAX:
             mean = sum(bucket * count for bucket, count in old.latency.items()) / old_count

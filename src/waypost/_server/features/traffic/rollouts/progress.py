@@ -215,7 +215,8 @@ class Progress:
         is_healthy = not self._shortage(rollout.step)
         if self.share and has_instance:
             self._observation.advance(elapsed_ms, is_healthy=is_healthy)
-        self._witnesses.update((now_ms - self._began_ms) / 1000)
+        has_risen = rollout.step > 0 and now_ms - rollout.since_ms <= _HEARD_ALL_MS + _TICK_MS_MAX
+        self._witnesses.update((now_ms - self._began_ms) / 1000, self.share * has_risen)
         # A report that arrives early in a step has calls from the step before. And if the old
         # version may be dead, any version looks good in comparison with it.
         is_early = rollout.step and now_ms - rollout.since_ms <= REPORT_S * 1000

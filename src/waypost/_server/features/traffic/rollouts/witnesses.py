@@ -111,13 +111,17 @@ class Witnesses:
             self._has_served |= each.is_new
             self._unserved += each.counts.requests * share / (100 - share)
 
-    def update(self, elapsed_s: float) -> None:
-        """Compare the calls that were added since the last update, and judge the evidence."""
+    def update(self, elapsed_s: float, risen_share: float) -> None:
+        """Compare the calls that were added since the last update, and judge the evidence.
+
+        ``risen_share`` is the share in percent if some calls may have had a lower one, or else 0.
+        """
+        odds_min = risen_share / (100 - risen_share)
         interval, before = int(elapsed_s / REPORT_S), self._interval
         self._interval = interval
-        changes = [each.compare(interval) for each in self._consumers()]
+        changes = [each.compare(interval, odds_min) for each in self._consumers()]
         if interval != before:  # Each provider reports once per interval.
-            self._providers.compare(interval)
+            self._providers.compare(interval, odds_min)
         if interval != before or any(changes):
             findings = [found for signal in SIGNALS if (found := self._find(signal))]
             self.finding = min(findings, key=lambda f: f.only_tenant is not None, default=None)

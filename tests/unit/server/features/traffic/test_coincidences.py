@@ -1,0 +1,22 @@
+"""Events that hit many calls at once must not roll back a good version."""
+
+from collections import Counter
+
+import pytest
+
+from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
+from waypost._protocol.rollout_plan import RolloutPlan
+
+TENANTS = Consumer("shop", 120), Consumer("web", 70), Consumer("billing", 10)
+
+
+@pytest.mark.parametrize("errors", [0.3, 1.0])
+def test_shared_outage_that_begins_with_a_step_is_no_evidence(errors: float) -> None:
+    def state_after_outage(seed: int) -> str:
+        run = Run(Version(), Version(), TENANTS, RolloutPlan(steps=(10, 100), hold_ms=20_000), seed)
+        while not run.rollout.step:
+            run.until(run.second + 1)
+        run.outage = lambda _second: (errors, 1.0)
+        return run.until(run.second + 15).rollout.state
+
+    assert Counter(map(state_after_outage, range(10))) == {"running": 10}
