@@ -170,12 +170,12 @@ def test_other_machines_get_no_default_token_and_may_send_none() -> None:
 
 
 async def test_stream_ends_when_the_default_token_is_replaced(
-    server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(xds, "TOKEN_S", 0.01)
     async with client_of(agent) as client:
         await client.resolve("web")
-        agent.agent._default_token = await allow(server, "other")
+        (tmp_path / "default").write_text(await allow(server, "other"))
 
         assert "default token has changed" in await client.status()
     assert await resolve(agent, "db") == {2}
