@@ -154,7 +154,7 @@ class Comparison:
             return False
         if interval != self.compared_in:
             for evidence in self.evidence.values():
-                evidence.begin_interval()
+                evidence.begin_interval(interval)
         self.compared_in = interval
         self._new, self._old = Counts(), Counts()
         self._usual.add(old)
@@ -230,7 +230,7 @@ class Comparison:
 def strength(signal: Signal, tenants: Sequence[Sequence[Comparison]]) -> float:
     """Return the strength of the joint evidence of some tenants, given their comparisons."""
     if signal != "cold":
-        return strength_of([each.evidence[signal] for each in subjects] for subjects in tenants)
+        return strength_of([[each.evidence[signal] for each in subjects] for subjects in tenants])
     every = [each for subjects in tenants for each in subjects]
     intervals_min = max((each.intervals_min for each in every), default=0)
     return cold_strength_of([each.slowdown for each in every], intervals_min)

@@ -10,7 +10,8 @@ for Multinomial Count Data, NeurIPS 2022).
 The *strength* of evidence is the logarithm of that mixture.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from math import exp, inf, log, log1p, sqrt
 from typing import Final
 
@@ -56,36 +57,67 @@ _LOG_PER_BUCKET: Final = log(2) / BUCKETS_PER_DOUBLING
 class Evidence:
     """The logarithms of the likelihood ratios for one kind of bad call, one per alternative."""
 
-    __slots__ = ("_ceilings", "_gain_max", "logs")
+    __slots__ = ("_interval", "_starts", "gain_max", "logs", "peaks")
 
     def __init__(self, intervals_min: int) -> None:
         """``intervals_min`` is the number of report intervals that a proof needs at least."""
-        self._gain_max = _GAIN_MAX / 2 ** (intervals_min - 1)
+        self.gain_max = _GAIN_MAX / 2 ** (intervals_min - 1)
         self.logs = [0.0] * len(_TIMES_WORSE)
-        self.begin_interval()
+        self.peaks = [(0.0, 0)] * len(_TIMES_WORSE)
+        """The largest part of each positive logarithm that one interval has added, and when."""
+        self.begin_interval(0)
 
-    def begin_interval(self) -> None:
-        self._ceilings = [each + self._gain_max for each in self.logs]
+    def begin_interval(self, interval: int) -> None:
+        self._interval, self._starts = interval, self.logs.copy()
 
     def begin_step(self) -> None:
         self.logs = [max(each, _STEP_FLOOR) for each in self.logs]
-        self.begin_interval()
+        self.begin_interval(self._interval)
 
     def add(self, bad_new: float, bad_old: float, allowed_odds: float) -> None:
         """Add one period's bad calls. ``allowed_odds`` is the tolerated ratio of the two counts."""
         chance = allowed_odds / (1 + allowed_odds)
         for at, times in enumerate(_TIMES_WORSE):
             gain = bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
-            self.logs[at] = min(max(self.logs[at] + gain, _FLOOR), self._ceilings[at])
+            start, (peak, peak_in) = self._starts[at], self.peaks[at]
+            total = self.logs[at] = min(max(self.logs[at] + gain, _FLOOR), start + self.gain_max)
+            if (added := total - max(start, 0)) > peak:
+                self.peaks[at] = added, self._interval
+            elif peak and total < peak:
+                self.peaks[at] = max(total, 0), peak_in
 
 
-def strength_of(tenants: Iterable[Iterable[Evidence]]) -> float:
+def strength_of(tenants: Sequence[Sequence[Evidence]]) -> float:
     """Return the strength of the joint evidence of some tenants, given that of their subjects."""
     logs = [
         [max(sum(some), _FLOOR) for some in zip(*(each.logs for each in subjects), strict=True)]
         for subjects in tenants
     ]
-    return _mixed([sum(some) for some in zip(*logs, strict=True)]) if logs else 0.0
+    if not logs:
+        return 0.0
+    gain_max = tenants[0][0].gain_max
+    joint = [sum(some) for some in zip(*logs, strict=True)]
+    for at, total in enumerate(joint):
+        if total > gain_max:
+            # All reporters see the same pause or reset, which must count only once.
+            burst = _burst(tenants, [each[at] for each in logs], at)
+            joint[at] = max(gain_max, total - max(0, burst - gain_max))
+    return _mixed(joint)
+
+
+def _burst(tenants: Sequence[Sequence[Evidence]], logs: Sequence[float], at: int) -> float:
+    """Return the most evidence for one alternative that one event may have given all tenants."""
+    bursts = defaultdict[int, float](float)
+    for subjects, total in zip(tenants, logs, strict=True):
+        own = defaultdict[int, float](float)
+        for peak, interval in (each.peaks[at] for each in subjects):
+            # The reports of one event arrive in two adjacent intervals.
+            own[interval] += peak
+            own[interval + 1] += peak
+        for interval, peak in own.items():
+            # A tenant must not be able to subtract more than it has added.
+            bursts[interval] += min(peak, max(total, 0))
+    return max(bursts.values())
 
 
 def _mixed(logs: Sequence[float]) -> float:
