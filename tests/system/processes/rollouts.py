@@ -1,82 +1,55 @@
-"""Roll out bad and good versions on three secured nodes, with real providers and consumers.
+"""Run one scenario of the rollout simulation with real processes on three secured nodes.
 
-    python -m tests.system.processes.rollouts ENGINE DIRECTORY
+    python -m tests.system.processes.rollouts SCENARIO ENGINE DIRECTORY
 
-The nodes, the providers and the consumers run on different machines. Each of the three consumers
-has its own identity, starts at another node, and retries as usual.
+The nodes, the providers and the consumers run on different machines. Each consumer has its own
+identity, starts at another node, and retries as usual. The versions and the load are those of
+``tests/unit/server/features/traffic/test_scenarios.py``. Most plans omit the step of 1%, and
+have a shorter hold time. All limits are the defaults.
 """
 
-import asyncio
 import json
-import math
 import os
-import random
 import re
 import signal
 import subprocess
 import sys
 import time
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-import httpx
-import uvicorn
-
-import waypost
 from tests.support.namespaces import GATEWAY
 from tests.support.paths import ROOT
 from tests.support.processes import Process, Result, run_process
 from tests.support.waiting import TIMEOUT_S, poll_until
 from tests.system.procedures.guides import GuideMachines
+from tests.system.processes import rollout_programs
+from tests.system.processes.rollout_programs import NEW, OLD, Consumer, Version
+from waypost._protocol.rollout_plan import RolloutPlan
 
-OLD, FAILING, SLOW, GOOD = "2.14", "2.15", "2.16", "2.17"
-PORTS = {OLD: 8014, FAILING: 8015, SLOW: 8016, GOOD: 8017}
-CALLS_PER_S = 200
+HOLD_S = 15
+"""A hold of three report intervals is enough for a proof by the providers."""
+OUTAGE_S = RolloutPlan().stall_timeout_ms / 1000 + 15
+RUN_S = 600
+"""The limit for one scenario. The longest needs about 200 s."""
 ETCD = f"https://{GATEWAY}:2379"
 ETCDCTL = f"etcdctl --endpoints {ETCD} --cacert etcd.pem --cert etcd.pem --key etcd.key"
+CANARY = Version(replicas=2)
+SHOP, WEB, BILLING = Consumer("shop", 120), Consumer("web", 70), Consumer("billing", 10)
 
 
-def provide(version: str) -> None:
-    """Serve one version. The path /count returns the number of other requests."""
-    count = 0
+class Scenario(NamedTuple):
+    """The programs, and a function that follows their rollout and checks its outcome."""
 
-    async def app(scope: Any, _receive: Any, send: Any) -> None:
-        nonlocal count
-        status = 200
-        if scope["path"] != "/count":
-            count += 1
-            # The latency of the version.
-            await asyncio.sleep(random.lognormvariate(0, 0.5) * (0.1 if version == SLOW else 0.02))
-            status = 500 if random.random() < (0.2 if version == FAILING else 0.005) else 200
-        await send({"type": "http.response.start", "status": status})
-        await send({"type": "http.response.body", "body": b"%d" % count})
-
-    port = PORTS[version]
-    registered = waypost.asgi.registered(app, "orders", version=version, port=port)
-    uvicorn.run(registered, host="0.0.0.0", port=port, lifespan="off", log_level="error")
-
-
-async def consume() -> None:
-    """Make a third of the calls. An overloaded machine lowers the rate."""
-
-    async def call_steadily(phase_s: float) -> None:
-        await asyncio.sleep(phase_s)
-        while True:
-            pause = asyncio.create_task(asyncio.sleep(interval_s))
-            await client.get("http://orders/", timeout=None)
-            await pause
-
-    tasks = 10
-    interval_s = 3 * tasks / CALLS_PER_S
-    async with httpx.AsyncClient(transport=waypost.httpx.AsyncTransport()) as client:
-        await asyncio.gather(*(call_steadily(interval_s * n / tasks) for n in range(tasks)))
-
-
-def launch(m: GuideMachines, machine: str, server: str, *arguments: str) -> None:
-    """Run this module as a provider or a consumer."""
-    m.launch(
-        machine, *arguments, command=(sys.executable, "-m", __spec__.name), server=server, cwd=ROOT
-    )
+    check: Callable[["Run"], None]
+    new: Version = CANARY
+    old: Version = Version()
+    consumers: tuple[Consumer, ...] = (SHOP, WEB, BILLING)
+    has_hook: bool = True
+    """Whether the providers report the requests that they serve."""
+    plan: tuple[str, ...] = ("--steps", "10,50,100", "--hold", f"{HOLD_S}s")
 
 
 def start_etcd(m: GuideMachines) -> list[str]:
@@ -95,7 +68,9 @@ def etcdctl(arguments: str) -> Result:
     return run_process(f"{ETCDCTL} {arguments}".split(), env={"PATH": os.environ["PATH"]})
 
 
-class Scenario:
+class Cluster:
+    """Three secured nodes on the machines a, b and c."""
+
     def __init__(self, m: GuideMachines, engine: str) -> None:
         self.m, self.engine = m, engine
         Path("secret").write_text(m.call("a", "cluster", "secret").out)
@@ -107,99 +82,279 @@ class Scenario:
             m.started_with[name] = ["serve", "--name", name, "--secret-file", "secret", *log]
             m.started_with[name] += ["--host", m.hosts[name]]
             m.started_with[name] += ["--data-dir", name] if engine == "raft" else []
-        m.start(*"abc")
-        poll_until(lambda: all('"ready"' in m.log(name) for name in "abc"), "all nodes are ready")
-        self.operator = self.allow("abc", "pipeline", "--operate", "orders")
-        provider = self.allow("abc", "orders")
-        for version in PORTS:
-            launch(m, "d", provider, version)
-        poll_until(
-            lambda: m.call("e", "resolve", "orders", server=provider).out.count('"port"') == 4,
-            "all versions are registered",
-        )
-        assert self.waypost("split", "orders", f"{OLD}=100").code == 0
-        for name in "abc":
-            server = self.allow(name, f"shop-{name}", "--resolve", "orders")
-            launch(m, "e", server)
-        poll_until(lambda: self.counts()[OLD] > 3 * CALLS_PER_S, "the consumers are calling")
+        self.start()
 
-    def allow(self, nodes: str, *arguments: str) -> str:
-        """Create an identity, and return a connection string that names only some nodes."""
+    def start(self) -> None:
+        self.m.start(*"abc")
+        poll_until(lambda: all('"ready"' in self.m.log(n) for n in "abc"), "all nodes are ready")
+
+    def allow(self, first: int, *arguments: str) -> str:
+        """Create an identity, and return a connection string that begins with one of the nodes."""
         line = self.m.call("a", "allow", *arguments, "--secret-file", "secret").out.strip()
-        return re.sub("@[^#]*", "@" + ",".join(self.m.hosts[name] for name in nodes), line)
-
-    def waypost(self, *arguments: str) -> Any:
-        return self.m.call("e", *arguments, server=self.operator)
-
-    def counts(self) -> dict[str, int]:
-        with httpx.Client(trust_env=False, timeout=TIMEOUT_S) as client:
-            return {
-                version: int(client.get(f"http://{self.m.hosts['d']}:{port}/count").text)
-                for version, port in PORTS.items()
-            }
-
-    def roll_back(self, version: str, words: str) -> None:
-        before, began = self.counts(), time.monotonic()
-        plan = "--steps", "1,10,50,100", "--hold", "2m"
-        result = self.waypost("rollout", "orders", "--to", version, *plan)
-        took_s, after = time.monotonic() - began, self.counts()
-        calls = {each: after[each] - before[each] for each in PORTS}
-        share = calls[version] / sum(calls.values())
-        print(
-            f"{version}: {took_s:.0f} s, {share:.1%} of {sum(calls.values())} calls. {result.err}"
-        )
-        assert (result.code, words in result.err) == (5, True), result
-        assert 0 < share <= 0.05
-
-    def complete_despite_leader_loss(self) -> None:
-        plan = "--to", GOOD, "--steps", "20,50,100", "--hold", "4s"
-        pipeline = self.m.launch("e", "rollout", "orders", *plan, server=self.operator)
-        assert pipeline.read_json()["state"] == "running"
-        self.m.kill(self.coordinator())
-        result = pipeline.wait(math.inf)
-        last = json.loads(result.out.splitlines()[-1])
-        assert (result.code, last["shares"][GOOD]) == (0, 100), last
-        before = self.counts()[GOOD]
-        poll_until(
-            lambda: self.counts()[GOOD] > before + CALLS_PER_S, "the new version receives calls"
-        )
-        before = self.counts()
-        poll_until(
-            lambda: self.counts()[GOOD] > before[GOOD] + CALLS_PER_S,
-            "the new version receives more calls",
-        )
-        assert self.counts()[OLD] == before[OLD]
+        hosts = (self.m.hosts[name] for name in ("abc" * 2)[first : first + 3])
+        return re.sub("@[^#]*", "@" + ",".join(hosts), line)
 
     def coordinator(self) -> str:
         if self.engine == "raft":
-            return str(self.waypost("status").json["leader"])
+            return str(self.m.call("a", "status", "--secret-file", "secret").json["leader"])
         keys = etcdctl("get --prefix --keys-only /waypost").out.split()
         (expirer,) = (key for key in keys if key.endswith("/expirer"))
         return etcdctl(f"get --print-value-only {expirer}").out.split()[0]
 
 
-def main(engine: str, directory: str) -> None:
-    # A rollout can wait forever. End before the test's timeout, so that the processes are killed.
+class Run:
+    """The providers on machine d, and the consumers and the rollout command on machine e."""
+
+    def __init__(self, cluster: Cluster, scenario: Scenario) -> None:
+        self.cluster, self.m, self.scenario = cluster, cluster.m, scenario
+        self.outage_file = self.m.directory / "outage"
+        self._operator = cluster.allow(0, "pipeline", "--operate", "orders")
+        self._provider = cluster.allow(1, "orders")
+        self._replicas: dict[str, list[Process]] = {OLD: [], NEW: []}
+        self._scale(OLD, scenario.old.replicas)
+        self._wait_for_instances(scenario.old.replicas)
+        self.consumers = {
+            each.identity: self._launch(
+                "e", cluster.allow(at, each.identity, "--resolve", "orders"), "consume", each
+            )
+            for at, each in enumerate(scenario.consumers)
+        }
+        for name in self.consumers:
+            self.wait_for_only(OLD, name)
+        poll_until(self._is_reported, "the registry has traffic reports")
+        # Without a split, a new version that started before the command would get calls.
+        plan = "--to", NEW, *scenario.plan
+        self.command = self.m.launch("e", "rollout", "orders", *plan, server=self._operator)
+        self.status: Any = self.command.read_json()
+        self._scale(NEW, scenario.new.replicas)
+        self._wait_for_instances(scenario.old.replicas + 1)
+        self._began_s, self._calls_before = time.monotonic(), self.calls()
+
+    def _waypost(self, *arguments: str) -> Result:
+        return self.m.call("e", *arguments, server=self._operator)
+
+    def _is_reported(self) -> bool:
+        return "python" in self._waypost("top", "orders").out
+
+    def _wait_for_instances(self, count: int) -> None:
+        def registered() -> int:
+            return self.m.call("d", "resolve", "orders", server=self._provider).out.count('"port"')
+
+        poll_until(lambda: registered() >= count, f"{count} instances are registered")
+
+    def _launch(self, machine: str, server: str, role: str, *arguments: object) -> Process:
+        command = sys.executable, "-m", rollout_programs.__name__, role, json.dumps(arguments)
+        return self.m.launch(machine, command=command, server=server, cwd=ROOT)
+
+    def _scale(self, version: str, count: int) -> None:
+        """Restart the replicas that have exited, and start more until there are ``count``."""
+        scenario, replicas = self.scenario, self._replicas[version]
+        behavior, first_port = (scenario.new, 8100) if version == NEW else (scenario.old, 8000)
+        for at in range(max(count, len(replicas))):
+            if at == len(replicas) or not replicas[at].is_running:
+                zone = behavior.zones[at % len(behavior.zones)]
+                place = version, first_port + at, zone, scenario.has_hook, str(self.outage_file)
+                replicas[at : at + 1] = [
+                    self._launch("d", self._provider, "provide", behavior, *place)
+                ]
+
+    @property
+    def elapsed_s(self) -> float:
+        """The time since the new version's first instance registered."""
+        return time.monotonic() - self._began_s
+
+    def calls(self, *consumers: str) -> Counter[str]:
+        """Return the responses that the consumers have had from each version so far."""
+        lines = (self.consumers[name].out.split("\n")[:-1] for name in consumers or self.consumers)
+        return sum((Counter(json.loads(line)) for each in lines for line in each), Counter[str]())
+
+    def wait_for_only(self, version: str, consumer: str) -> None:
+        """Wait until one version has served all of a consumer's calls of two seconds."""
+        (rate,) = (c.calls_per_s for c in self.scenario.consumers if c.identity == consumer)
+        before = self.calls(consumer)
+
+        def is_alone() -> bool:
+            nonlocal before
+            now = self.calls(consumer)
+            if (now - before).keys() - {version}:
+                before = now
+            return (now - before)[version] >= 2 * rate
+
+        self.consumers[consumer].expect(is_alone, f"{consumer} calls only {version}")
+
+    def until(self, condition: Callable[[Any], object]) -> Any:
+        """Act as the supervisor and the autoscaler until the status meets a condition."""
+        while True:
+            result = self._waypost("rollout", "status", "orders")
+            if result.out:
+                before, self.status = self.status, result.json
+                if any(before[key] != self.status[key] for key in ("state", "step", "waiting")):
+                    print(f"{self.elapsed_s:4.0f} s", _summary(self.status), flush=True)
+                if condition(self.status):
+                    return self.status
+                assert self.status["state"] == "running", self.status
+                self._scale(NEW, self.status["instances_needed"] * self.scenario.new.scales)
+            time.sleep(1)  # Nodes decide once a second.
+
+    def until_step(self, step: int) -> None:
+        self.until(lambda status: status["step"] >= step)
+
+    def ends(self, state: str) -> Any:
+        """Check the final state, the command's exit code, and that the consumers obey."""
+        status = self.until(lambda status: status["state"] != "running")
+        calls = self.calls() - self._calls_before
+        print(
+            f"Outcome: {status['state']} after {self.elapsed_s:.0f} s. The new version had "
+            f"{calls[NEW] / calls.total():.1%} of {calls.total()} calls."
+        )
+        assert status["state"] == state, status
+        assert self.command.wait(TIMEOUT_S).code == (0 if state == "completed" else 5)
+        for name in self.consumers:
+            self.wait_for_only(NEW if state == "completed" else OLD, name)
+        return status
+
+
+def _summary(status: Any) -> str:
+    note = status["why"] or status["waiting"]
+    # A high latency of the old version shows that the machine is too busy for the scenario.
+    old = f" (old p90: {status['old']['p90_ms']} ms)" if status["old"] else ""
+    return f"{status['state']} at {status['shares'].get(NEW):g}%{old}. {note}"
+
+
+# Outcomes
+
+
+def completes(run: Run) -> None:
+    run.ends("completed")
+
+
+def rolls_back(reason: str, last_step: int = 2) -> Callable[[Run], None]:
+    def check(run: Run) -> None:
+        status = run.ends("rolled_back")
+        assert re.search(reason, status["why"]), status
+        assert status["step"] <= last_step, status
+
+    return check
+
+
+def shields_billing(run: Run) -> None:
+    status = run.until(lambda status: status["state"] != "running")
+    assert (status["state"], status["disputed_by"]) == ("paused", "billing"), status
+    run.wait_for_only(OLD, "billing")
+    before = run.calls("shop")[NEW]
+    poll_until(lambda: run.calls("shop")[NEW] > before, "the other tenants keep the new version")
+
+
+def waits_for_instances(run: Run) -> None:
+    status = run.until(lambda status: status["instances_needed"] > 1)
+    assert (status["instances_needed"], status["shares"][NEW]) == (2, 10), status
+    later_s = run.elapsed_s + 2 * HOLD_S
+    assert run.until(lambda _: run.elapsed_s > later_s)["shares"][NEW] == 10
+
+
+def completes_despite_shared_outages(run: Run) -> None:
+    """Each outage begins with a step, so one report has calls from before and after both."""
+    for step, effect in enumerate([(0.1, 5), (1.0, 1), (0.3, 1)]):
+        run.until_step(step)
+        draft = run.outage_file.with_suffix(".new")
+        draft.write_text(json.dumps(effect))
+        draft.replace(run.outage_file)
+        time.sleep(HOLD_S)
+        run.outage_file.unlink()
+    completes(run)
+
+
+def after_leader_loss(check: Callable[[Run], None]) -> Callable[[Run], None]:
+    def kill_and_check(run: Run) -> None:
+        run.until(lambda status: status["new"] and status["new"]["requests"])
+        run.m.kill(run.cluster.coordinator())
+        check(run)
+
+    return kill_and_check
+
+
+def survives_registry_outage(*, restarts: bool) -> Callable[[Run], None]:
+    """Stop or disconnect all nodes for longer than the stall timeout and the hold."""
+
+    def check(run: Run) -> None:
+        m = run.m
+        run.until_step(1)
+        for name in "abc":
+            (m.kill if restarts else m.network.unplug)(name)
+        before = run.calls()
+        time.sleep(OUTAGE_S)
+        calls = run.calls() - before
+        assert 0.4 < calls[NEW] / calls.total() < 0.6, calls
+        if restarts:
+            run.cluster.start()
+        else:
+            for name in "abc":
+                m.network.plug(name)
+        status = run.until(lambda _: True)
+        assert (status["state"], status["step"]) == ("running", 1), status
+        assert status["hold_left_ms"] > 0, status
+        completes(run)
+
+    return check
+
+
+_FAILS_FOR_BILLING = CANARY._replace(fails_for="billing")
+SCENARIOS = {
+    "failing": Scenario(
+        rolls_back("fails more often", last_step=0),
+        CANARY._replace(errors=0.2),
+        plan=(),
+    ),
+    "slow": Scenario(rolls_back("is slower", last_step=0), CANARY._replace(slower=5), plan=()),
+    "slow-tail": Scenario(rolls_back("is slower"), CANARY._replace(tail=0.03)),
+    "lost-route": Scenario(rolls_back("lost a route"), CANARY._replace(not_found=0.02)),
+    "crash-loop": Scenario(
+        rolls_back("restarted|status was (connect|reset)"), CANARY._replace(crashes_after_s=HOLD_S)
+    ),
+    "one-caller": Scenario(shields_billing, _FAILS_FOR_BILLING, has_hook=False),
+    "one-silent-caller": Scenario(
+        rolls_back("fails more often"),
+        _FAILS_FOR_BILLING,
+        consumers=(SHOP, WEB, BILLING._replace(reports=False)),
+    ),
+    "too-few-replicas": Scenario(
+        waits_for_instances, Version(replicas=1, capacity=70, scales=False), Version(capacity=70)
+    ),
+    "weak-replicas": Scenario(
+        rolls_back("fails more often"), CANARY._replace(capacity=35), Version(capacity=70)
+    ),
+    "identical": Scenario(completes, has_hook=False),
+    "cold-start": Scenario(completes, CANARY._replace(cold_slower=3)),
+    "distant-zone": Scenario(
+        completes,
+        CANARY._replace(zones="b"),
+        Version(zones="ab"),
+        (Consumer("shop", 150), Consumer("web", 50, zone="b")),
+        has_hook=False,
+    ),
+    "bug-fix": Scenario(completes, CANARY._replace(tail=0.3, tail_slower=10), Version(errors=0.3)),
+    "shared-outage": Scenario(completes_despite_shared_outages),
+    "leader-killed": Scenario(after_leader_loss(completes)),
+    "leader-killed-lost-route": Scenario(
+        after_leader_loss(rolls_back("lost a route")), CANARY._replace(not_found=0.02)
+    ),
+    "registry-stopped": Scenario(survives_registry_outage(restarts=True)),
+    "registry-unreachable": Scenario(survives_registry_outage(restarts=False)),
+}
+
+
+def main(name: str, engine: str, directory: str) -> None:
+    # End before the test's timeout, so that the logs are shown and the processes are killed.
     signal.signal(signal.SIGALRM, signal.default_int_handler)
-    signal.alarm(300)
+    signal.alarm(RUN_S)
     with GuideMachines(Path(directory)) as m:
         try:
-            scenario = Scenario(m, engine)
-            scenario.roll_back(FAILING, "fails more often")
-            scenario.roll_back(SLOW, "is slower")
-            scenario.complete_despite_leader_loss()
+            SCENARIOS[name].check(Run(Cluster(m, engine), SCENARIOS[name]))
         except BaseException:
-            print(m.call("c", "rollout", "status", "orders", "--secret-file", "secret"))
-            for name in m.started_with:
-                print(f"--- {name}", *m.log(name).splitlines()[-15:], sep="\n")
+            for node in m.started_with:
+                print(f"--- {node}", *m.log(node).splitlines()[-15:], sep="\n")
             raise
 
 
 if __name__ == "__main__":
-    match sys.argv[1:]:
-        case []:
-            asyncio.run(consume())
-        case [version]:
-            provide(version)
-        case arguments:
-            main(*arguments)
+    main(*sys.argv[1:])
