@@ -58,6 +58,7 @@ _HOMES = {
     "InstanceOverride": "waypost._protocol.overrides",
     "OverrideList": "waypost._protocol.overrides",
     "Rollout": "waypost._protocol.routing",
+    "RolloutFailureAction": "waypost._protocol.rollout_plan",
     "RolloutList": "waypost._protocol.rollouts",
     "RolloutPlan": "waypost._protocol.rollout_plan",
     "RolloutStatus": "waypost._protocol.rollouts",

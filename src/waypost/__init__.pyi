@@ -20,7 +20,7 @@ from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, description_
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.overrides import InstanceOverride, OverrideList
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan
 from waypost._protocol.rollouts import RolloutList, RolloutStatus, VersionFigures
 from waypost._protocol.routing import Rollout, RolloutState, Split, SplitList
 from waypost._protocol.traffic import TrafficSource
@@ -138,6 +138,7 @@ __all__ = [
     "RequestOptions",
     "ResolveResult",
     "Rollout",
+    "RolloutFailureAction",
     "RolloutList",
     "RolloutPlan",
     "RolloutState",

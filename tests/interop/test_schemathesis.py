@@ -13,6 +13,7 @@ from tests.support.nodes import server_in_thread
 from waypost._server.api.rest.openapi import document
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost._server.transport.dialer import Dialer, NotDialled
+from waypost.model._limits import RULE_ITEMS_MAX
 
 CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
 
@@ -31,6 +32,10 @@ def described() -> dict[str, Any]:
         {"properties": {"why": {"const": ""}}},
         {"properties": {"enabled": {"const": False}}, "required": ["enabled"]},
     ]
+    # Steps must increase, a deadline must exceed the holds, and webhooks resemble check targets.
+    plan = schema["components"]["schemas"]["RolloutBody"]["properties"]
+    plan["steps"]["enum"] = [[1e-9], [1, 10, 50, 100], list(range(1, RULE_ITEMS_MAX + 1))]
+    del plan["steps"]["default"], plan["deadline_ms"], plan["check_url"], plan["notify_url"]
     for path in ("/api/v1/services", "/api/v1/services/{service}"):
         parameters = schema["paths"][path]["get"]["parameters"]
         parameters[:] = [each for each in parameters if each["name"] != "site"]
@@ -45,8 +50,8 @@ SCHEMA = (
     # A schema cannot express which strings are valid times or keys.
     .exclude(path=["/api/v1/history", "/api/v1/past/{service}"])
     .exclude(path="/api/v1/keys", method="POST")
-    # A schema cannot require that shares add up to 100, or that steps increase.
-    .exclude(path_regex="/(splits|rollouts)/", method="PUT")
+    # A schema cannot require that shares add up to 100.
+    .exclude(path_regex="/splits/", method="PUT")
 )
 SCHEMA.config.generation.update(modes=list(schemathesis.GenerationMode))
 

@@ -316,7 +316,8 @@ class _Display:
         # A pipeline must start the missing instances, and its stdout is often not logged.
         is_short = current.instances_needed and not output.is_for_people()
         for message in current.warning, current.waiting if is_short else "":
-            if message and message not in self._warnings:
+            # The response to a start can join several warnings.
+            if message and not any(message in shown for shown in self._warnings):
                 self._warnings.add(message)
                 self.warn(message)
 

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Literal, cast, get_args
+from typing import Final, cast, get_args
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -57,7 +57,7 @@ from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
-from waypost._protocol.rollout_plan import RolloutPlan, validate_plan
+from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
 from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
 from waypost._protocol.unconfirmed import is_awaited
@@ -484,7 +484,7 @@ class Registry:
         warm_up: float = _PLAN.warm_up_ms / 1000,
         stall_timeout: float = _PLAN.stall_timeout_ms / 1000,
         deadline: float | None = None,
-        on_failure: Literal["rollback", "pause"] = _PLAN.on_failure,
+        on_failure: RolloutFailureAction = _PLAN.on_failure,
         witnesses: Sequence[str] = (),
         check_url: str = "",
         notify_url: str = "",

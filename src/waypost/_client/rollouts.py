@@ -5,6 +5,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final
 
+from waypost._client.thread import CLOSED
 from waypost._protocol.rollouts import RolloutStatus
 from waypost.errors import UnknownRollout, WaypostError
 
@@ -27,7 +28,8 @@ async def follow(
         try:
             current = await get_status(first.service)
         except WaypostError as error:
-            if not error.retryable or time.monotonic() - heard_s > OUTAGE_S_MAX:
+            is_outage = error.retryable and error.message != CLOSED
+            if not is_outage or time.monotonic() - heard_s > OUTAGE_S_MAX:
                 raise
             if not has_warned:
                 warn(f"Cannot get the rollout's status, and will keep trying. {error}")

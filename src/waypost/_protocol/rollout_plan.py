@@ -20,7 +20,12 @@ At two calls per second, a step of 1% needs 42 minutes for its calls.
 LAST_HELD_SHARE: Final = 95.0
 """The share at which a step of 100 is held, which leaves enough calls for a comparison."""
 
+RolloutFailureAction = Literal["rollback", "pause"]
+"""The reaction to a rollout that fails."""
+
 _Duration = Annotated[int, Meta(ge=0, le=DURATION_MS_MAX)]
+_Share = Annotated[float, Meta(gt=0, le=100)]
+_Steps = Annotated[tuple[_Share, ...], Meta(min_length=1, max_length=RULE_ITEMS_MAX)]
 _Url = Annotated[str, Meta(max_length=STRING_CHARS_MAX)]
 _Tenant = Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX)]
 
@@ -29,7 +34,7 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The steps and the limits of a rollout. The defaults suit most services."""
 
     # The first step is small, so a bad version does little harm.
-    steps: Annotated[tuple[float, ...], Meta(max_length=RULE_ITEMS_MAX)] = (1.0, 10.0, 50.0, 100.0)
+    steps: _Steps = (1.0, 10.0, 50.0, 100.0)
     """The increasing shares of the new version, in percent. A step of 100 is held at 95 first."""
     # At 200 calls per second, the first step then sees 240 calls.
     hold_ms: _Duration = 120_000
@@ -58,7 +63,7 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     The value 0 stands for one hour more than the holds and the warm-up take.
     """
-    on_failure: Literal["rollback", "pause"] = "rollback"
+    on_failure: RolloutFailureAction = "rollback"
     """Whether a rollout that fails returns the calls to the old version, or only pauses."""
     witnesses: Annotated[tuple[_Tenant, ...], Meta(max_length=RULE_ITEMS_MAX)] = ()
     """The only consumers whose reports count: identities, or trust rules written as "@RULE"."""
@@ -73,7 +78,14 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
         return self.deadline_ms or _shortest_ms(self) + self.stall_timeout_ms + SPARE_MS
 
     def share_at(self, step: int) -> float:
-        """Return the share at which a step is held, in percent."""
+        """Return the share at which a step is held.
+
+        Args:
+            step: The index of the step.
+
+        Returns:
+            The share in percent.
+        """
         share = self.steps[step]
         return max(LAST_HELD_SHARE, *self.steps[:step]) if share == 100 else share
 
@@ -83,7 +95,7 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _RANGES: Final = {
-    "steps": f"The steps must be a list of at most {RULE_ITEMS_MAX} percentages.",
+    "steps": f"The steps must be a list of 1 to {RULE_ITEMS_MAX} percentages above 0, up to 100.",
     "hold_ms": "The hold must be from 0 s to 30 days.",
     "instances": "The number of instances must be an integer of at most 1,000,000.",
     "max_error_increase": "The error increase must be above 0 and at most 100 percentage points.",
@@ -109,11 +121,9 @@ def validate_plan(plan: RolloutPlan) -> None:
             raise Invalid(
                 f"{_RANGES[field.name]} Change the value, or use the default.", field=field.name
             ) from None
-    steps = plan.steps
-    is_increasing = all(earlier < later for earlier, later in pairwise((0, *steps)))
-    if not (steps and is_increasing and steps[0] < 100 and steps[-1] <= 100):
+    if plan.steps[0] == 100 or any(earlier >= later for earlier, later in pairwise(plan.steps)):
         raise Invalid(
-            "The steps must be increasing percentages, and the first must be between 0 and 100. "
+            "The steps must be increasing percentages, and the first must be below 100. "
             "Use steps such as 1, 10, 50 and 100.",
             field="steps",
         )

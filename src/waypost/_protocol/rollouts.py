@@ -47,7 +47,8 @@ class VersionFigures(msgspec.Struct, frozen=True):
 class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
     """The state of a service's latest rollout, together with the fields of its plan.
 
-    The names of tenants and the URLs are empty unless the client may operate the service.
+    The names of tenants and the URLs are empty unless the client may operate the service. Even
+    then, a URL shows only its host, because the rest may be a secret.
 
     Attributes:
         service: The service name.

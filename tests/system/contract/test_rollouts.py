@@ -5,6 +5,7 @@ import asyncio
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, on
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost.model import Instance
@@ -15,7 +16,9 @@ async def start(cluster: Cluster, service: str) -> None:
     for version in "12":
         instance = Instance(service, f"i{version}", "127.1.0.1", 9, version=version)
         await server.registry.register(instance, ttl_ms=0)
-    await server.features.rollouts.handle(RolloutRequest(service, "start", "2", (10, 50, 100), 0))
+    # The tests measure no time, so a slow failover must not count as a stall.
+    plan = RolloutPlan(steps=(10, 100), hold_ms=0, stall_timeout_ms=600_000)
+    await server.features.rollouts.handle(RolloutRequest(service, "start", "2", plan))
 
 
 async def report_until_ended(cluster: Cluster, service: str, errors: int) -> RolloutStatus:
@@ -41,6 +44,15 @@ async def test_errors_at_another_node_cause_a_rollback(cluster: Cluster, service
     ended = await report_until_ended(cluster, service, errors=20)
 
     assert (ended.state, ended.shares) == ("rolled_back", {"1": 100, "2": 0})
+
+
+async def test_every_node_lists_a_rollout_at_once(cluster: Cluster, service: str) -> None:
+    await start(cluster, service)
+
+    for server in cluster.up.values():
+        assert service in [
+            each.service for each in (await server.features.rollouts.listed()).rollouts
+        ]
 
 
 @on(DURABLE)

@@ -20,6 +20,7 @@ from tests.system.docs.runner import blocks_of
 from waypost import errors, model
 from waypost._protocol import commands, health_checks, rollouts, traffic, wire
 from waypost._protocol.frames import encode_frame
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._server.api.native import connection, framed_connection, handler
 from waypost._server.catalog import deduplication
 from waypost.model import _limits
@@ -33,6 +34,7 @@ STRUCTS = {
     if isinstance(each, type) and issubclass(each, msgspec.Struct) and not name.startswith("_")
 }
 INTERNAL = {
+    rollouts.RolloutList,  # This is JSON, which the HTTP reference describes.
     # Only nodes write these, so they never appear in a client's frame.
     commands.PurgeRevoked,
     commands.RemoveMachine,
@@ -98,6 +100,8 @@ def default_of(field: inspect.Field) -> str:
         return json.dumps(field.default_factory())
     if field.default is msgspec.NODEFAULT:
         return ""
+    if isinstance(field.default, RolloutPlan):
+        return "{}"  # An empty map has the defaults of all fields.
     text = json.dumps(msgspec.to_builtins(field.default))
     return "nil" if text == "null" else text
 
@@ -108,8 +112,11 @@ def test_every_struct_field_is_documented(name: str) -> None:
     info = inspect.type_info(STRUCTS[name])
     assert isinstance(info, inspect.StructType)
 
+    inherited = RolloutPlan.__struct_fields__ if name == "RolloutStatus" else ()
     expected = [
-        [field.encode_name, type_name(field.type), default_of(field)] for field in info.fields
+        [field.encode_name, type_name(field.type), default_of(field)]
+        for field in info.fields
+        if field.name not in inherited
     ]
     if info.array_like:
         if info.tag is not None:

@@ -271,6 +271,8 @@ NATIVE_CHECK = ["c", "", "http", "http://127.0.0.1:9/", 9_000, 0, 0, "GET", {"a"
         (wire.INSPECT, ["history", "web", "a", 1, 1, 5, ""]),
         (wire.INSPECT, ["at", "web", "", 5]),
         (wire.INSPECT, ["overview", "", "", 0, 0, 5]),
+        (wire.INSPECT, ["rollouts"]),
+        (wire.ROLLOUT, ["web", "start", "2", {"steps": [1, 50], "witnesses": ["a"]}]),
         (wire.ACCESS, ["allow", "a", [["web"]], b"x" * 32, 1, True]),
         (wire.ACCESS, ["rotate", "a", [], b"y" * 32, 1]),
         (wire.AUDIT, 1),

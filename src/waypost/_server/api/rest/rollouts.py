@@ -9,12 +9,13 @@ from waypost._protocol.rollouts import RolloutRequest
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import json_response
+from waypost.model._limits import TEXT_CHARS_MAX
 
 
 class RolloutBody(RolloutPlan, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The new version, and the steps and limits of its rollout."""
 
-    version: Annotated[str, msgspec.Meta(min_length=1)]
+    version: Annotated[str, msgspec.Meta(min_length=1, max_length=TEXT_CHARS_MAX)]
     """The version to roll out."""
 
 

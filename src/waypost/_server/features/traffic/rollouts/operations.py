@@ -3,6 +3,7 @@
 Every action is idempotent, so a client may retry it, and a pipeline may run its command again.
 """
 
+import re
 from collections.abc import Callable
 from typing import Final
 
@@ -98,7 +99,11 @@ class RolloutOperations:
 
     def _status(self, service: ServiceName, rule: RoutingRule) -> RolloutStatus:
         status = self._controller.status(service, rule)
-        return status if is_allowed(SetRouting(service, None)) else status.anonymous()
+        if not is_allowed(SetRouting(service, None)):
+            return status.anonymous()
+        # Pipelines log the status, and the path of a webhook is often its only credential.
+        check_url, notify_url = _only_host(status.check_url), _only_host(status.notify_url)
+        return replace(status, check_url=check_url, notify_url=notify_url)
 
     async def _update(
         self, service: ServiceName, change: Callable[[RoutingRule | None], RoutingRule]
@@ -206,6 +211,12 @@ def _with_witness_warning(status: RolloutStatus, rollout: Rollout) -> RolloutSta
         "before the rollout. Check that each name is an identity or @RULE that calls the service."
     )
     return replace(status, warning=f"{status.warning} {warning}".strip())
+
+
+def _only_host(url: str) -> str:
+    """Return a URL without its user, password, path and query."""
+    parts = re.match(r"(\w+://)(?:[^/?#]*@)?([^/?#]*)", url)
+    return f"{parts[1]}{parts[2]}/..." if parts else url and "..."
 
 
 def _validate(request: RolloutRequest) -> None:
