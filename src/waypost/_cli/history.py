@@ -23,7 +23,7 @@ from waypost._protocol.diagnostics import (
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.queries import select
-from waypost._protocol.routing import shares_text
+from waypost._protocol.routing import shares_text, witnesses_of
 from waypost._protocol.wire import Inspect
 from waypost.errors import NoInstance, UnknownService
 from waypost.model import Query
@@ -58,6 +58,9 @@ async def history(
 
     Each change is listed with its time, reason and actor, oldest first. The registry retains the
     last 100,000 changes. When the output is piped, each change is printed as a line of JSON.
+
+    The names of actors, and of the witnesses of a rollout's decisions, are shown only to viewers
+    and to identities that may operate the service.
     """
     limit = limit or (20 if since_ms is None else 1 << 30)
     changes, before = list[PastChange | PastSplit](), 0
@@ -123,10 +126,13 @@ def _split_cells(change: PastSplit) -> "tuple[Text, str]":
     whys = [shares_text(split.shares) or ("no split" if split.rollout else "removed"), change.why]
     if split.allows_pinning:
         whys.append("pinning allowed")
-    what = output.styled("split", "blue")
-    if split.rollout is not None:
-        what = output.styled("rollout", "red" if split.rollout.state == "rolled_back" else "blue")
-    return what, "; ".join(filter(None, whys))
+    if split.rollout is not None and split.rollout.warning:
+        whys.append(f"warning: {split.rollout.warning}")
+    for role, names in witnesses_of(split).items():
+        whys.append(f"{role.replace('_', ' ')}: {', '.join(names)}")
+    event = change.event if change.event in ("split", "cleanup") else "rollout"
+    what = output.styled(event, "red" if change.event == "rolled_back" else "blue")
+    return what, "; ".join(why.removesuffix(".") for why in whys if why)
 
 
 async def print_service_at(

@@ -102,7 +102,7 @@ async def _list(registry: "waypost.Registry") -> None:
                 each.service,
                 shares_text(each.shares) or "no split",
                 "allowed" if each.allows_pinning else "",
-                rollout_text(each.rollout),
+                rollout_text(each),
             )
             for each in listed.splits
         )
@@ -132,7 +132,7 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
             exception = " except those with 0%" if shown.shares else ""
             notes.append(f"Calls go to the instances of all versions{exception}.")
         if shown.rollout is not None:
-            notes.append(f"Set by the {rollout_text(shown.rollout)}")
+            notes.append(f"Set by the {rollout_text(shown)}")
         output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows, *notes)
     if healthy:
         _warn_of_unserved(shown, records)

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.json_views import InstanceView
-from waypost._protocol.routing import RoutingRule, Split
+from waypost._protocol.routing import RoutingRule, Split, SplitEvent
 from waypost._protocol.traffic import ERROR_RATE_HIGH, OVERDUE_S, TrafficSource
 from waypost._protocol.wire import NodeStatus
 from waypost.model import ChangeKind, InstanceId, Record, Revision
@@ -54,7 +54,17 @@ class PastSplit(msgspec.Struct, frozen=True):
     address: str
     """The address of the client that made the change."""
     split: Split
-    """The split after the change. It has no shares if it was removed."""
+    """The split after the change. It has no shares if it was removed.
+
+    Its rollout names the witnesses to the clients that see ``by``, and never has the plan's URLs.
+    """
+    event: SplitEvent
+    """The state of the rollout, or one of the following.
+
+    ``split``: an operator set or removed the shares. ``waiting``: a rollout has no share yet,
+    because it lacks instances. ``returning``: more calls went back to an old version that had
+    shrunk. ``cleanup``: the shares of an ended rollout were removed for other versions.
+    """
     why: str
     """A description of the rollout's step and state, or "" if an operator set the shares."""
 

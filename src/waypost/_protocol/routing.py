@@ -25,6 +25,8 @@ _SUM_TOLERANCE: Final = 0.011
 RolloutState = Literal["running", "paused", "completed", "rolled_back", "aborted"]
 """The state of a rollout. The last three states are final."""
 ACTIVE_STATES: Final = ("running", "paused")
+SplitEvent = Literal[RolloutState, "split", "waiting", "returning", "cleanup"]
+"""A kind of change to a rule. See ``PastSplit.event``."""
 
 
 class Rollout(msgspec.Struct, frozen=True):
@@ -60,6 +62,8 @@ class Rollout(msgspec.Struct, frozen=True):
     """The tenant whose contradicted reports have paused the rollout, if any."""
     decided_by: tuple[str, ...] = ()
     """The witnesses whose reports have led to the current step or state."""
+    is_adjusted: bool = False
+    """Whether the registry has changed the shares since the rollout ended."""
 
     @property
     def is_active(self) -> bool:
@@ -81,6 +85,13 @@ class RoutingRule(msgspec.Struct, frozen=True):
     """The rollout that set the shares, or None if an operator set them."""
     revision: Revision = 0
     """The revision at which the rule was stored."""
+
+    def for_history(self) -> "RoutingRule":
+        """Return the rule without the URLs, which may hold secrets, and without the callers."""
+        if self.rollout is None:
+            return self
+        plan = replace(self.rollout.plan, check_url="", notify_url="")
+        return replace(self, rollout=replace(self.rollout, plan=plan, callers=()))
 
     def anonymous(self) -> "RoutingRule":
         """Return the rule without the names and URLs that only operators may see."""
@@ -155,9 +166,10 @@ class SplitList(msgspec.Struct, frozen=True):
     """True if the list was too long and is incomplete."""
 
 
-def split_of(service: ServiceName, rule: RoutingRule | None) -> Split:
-    """Return a service's rule in the form that the APIs show."""
-    rule = (rule or RoutingRule({})).anonymous()
+def split_of(service: ServiceName, rule: RoutingRule | None, *, with_names: bool = False) -> Split:
+    """Return a service's rule as the APIs show it, by default without the names of tenants."""
+    rule = rule or RoutingRule({})
+    rule = rule.for_history() if with_names else rule.anonymous()
     return Split(service, rule.shares, rule.allows_pinning, rule.rollout, rule.revision)
 
 
@@ -166,13 +178,46 @@ def shares_text(shares: dict[str, float]) -> str:
     return " ".join(f"{version}={share:g}" for version, share in shares.items())
 
 
-def rollout_text(rollout: Rollout | None) -> str:
-    """Describe a rollout's progress and the reason for its state, or return "" for None."""
-    if rollout is None:
+def event_of(rule: RoutingRule | Split) -> SplitEvent:
+    """Return the kind of change that has produced a rule."""
+    if (rollout := rule.rollout) is None:
+        return "split"
+    if rollout.is_adjusted:
+        return "returning" if any(rule.shares.values()) else "cleanup"
+    is_waiting = rollout.state == "running" and not rule.shares.get(rollout.version)
+    return "waiting" if is_waiting else rollout.state
+
+
+def rollout_text(rule: RoutingRule | Split) -> str:
+    """Describe the progress of a rule's rollout and the reason for its state, or return ""."""
+    if (rollout := rule.rollout) is None:
         return ""
-    step = f"step {rollout.step + 1} of {len(rollout.plan.steps)}"
-    text = f"rollout of {rollout.version}, {rollout.state.replace('_', ' ')} at {step}"
-    return f"{text}: {rollout.why}" if rollout.why else text
+    name, state = f"rollout of {rollout.version}", rollout.state.replace("_", " ")
+    plan, event = rollout.plan, event_of(rule)
+    step = f"step {rollout.step + 1} of {len(plan.steps)}"
+    if event == "waiting":
+        return f"{name}, waiting for healthy instances before {step}"
+    if event == "returning":
+        calls = "more" if rule.shares.get(rollout.version) else "all"
+        return f"{name}, {state} earlier, has now returned {calls} calls to the old version"
+    if event == "cleanup":
+        return f"{name}, whose shares were removed because other versions have taken over"
+    if event == "running" and plan.steps[rollout.step] == 100:
+        step += f", which is held at {plan.share_at(rollout.step):g}% before 100%"
+    return f"{name}, {state} at {step}" + (f": {rollout.why}" if rollout.why else "")
+
+
+def witnesses_of(rule: RoutingRule | Split) -> dict[str, tuple[str, ...]]:
+    """Return the tenants that took part in the decision for a rule, by their role."""
+    if (rollout := rule.rollout) is None or rollout.is_adjusted:
+        return {}
+    roles = {
+        "decided_by": rollout.decided_by,
+        "disputed_by": (rollout.disputed_by,) if rollout.disputed_by else (),
+        "overruled": rollout.overruled,
+        "named_witnesses": rollout.plan.witnesses,
+    }
+    return {role: names for role, names in roles.items() if names}
 
 
 def validate_rule(rule: RoutingRule) -> RoutingRule:
@@ -191,6 +236,7 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
     if (rollout := rule.rollout) is not None:
         _validate_names((rollout.version,), "version")
         _validate_names(rollout.overruled, "overruled")
+        _validate_names(rollout.plan.witnesses, "witnesses")
         if rollout.baseline:
             _validate_shares(rollout.baseline, "baseline")
         validate_plan(rollout.plan)

@@ -259,6 +259,7 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
         case SetRouting(service, rule) if rule is not None:
             before = catalog.routing(service)
             # Pausing or aborting a rollout must succeed even if the identity has reached its quota.
+            # The start has paid for the plan. Only the verdict and its witnesses are added later.
             if rule.rollout and before and before.rollout and before.rollout.is_active:
                 return {}
             return {(ROUTING, service): Share(name, bytes=_ROW_BYTES + len(_encode(command)))}

@@ -48,7 +48,8 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
     else:
         rule = rules[service] = replace(rule, revision=catalog.revision)
     time_ms = applied.entry.wall_ms or catalog.now_ms
-    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, author, rule))
+    past_rule = rule and rule.for_history()
+    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, author, past_rule))
     catalog.services.touch(service, catalog.revision)
     applied.rerouted.append(service)
     if author.is_node:

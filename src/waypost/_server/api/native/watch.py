@@ -164,7 +164,7 @@ class NativeWatch:
             rule = catalog.routing(self._ruled) if catalog.shows(self._ruled) else None
             if rule != self._rule:
                 self._rule = rule
-                self._connection.send(wire.RULE, self._id, wire.encode(rule and rule.anonymous()))
+                self._connection.send(wire.RULE, self._id, wire.encode(_for_consumers(rule)))
 
     def _send_rules(
         self, names: Iterator[ServiceName], rerouted: Collection[ServiceName] = ()
@@ -177,9 +177,7 @@ class NativeWatch:
         some = list(islice(names, RULES_PER_FRAME))
         rules = {name: catalog.stored_routing(name) for name in some if catalog.shows(name)}
         sent = {
-            name: rule and rule.anonymous()
-            for name, rule in rules.items()
-            if rule or name in rerouted
+            name: _for_consumers(rule) for name, rule in rules.items() if rule or name in rerouted
         }
         if sent:
             self._connection.send(wire.RULES, self._id, wire.encode(sent))
@@ -377,3 +375,18 @@ def _require_watching(reads: ReadView, principal: Principal | None, name: str) -
     """Raise ``Denied`` if the principal is not allowed to watch the named service."""
     if principal is not None and not reads.across_sites().catalog.shows(name):
         raise denied(principal.identity, f"watch {name!r}" if name else "watch all services")
+
+
+def _for_consumers(rule: RoutingRule | None) -> dict[str, object] | None:
+    """Return the fields of a rule that consumers use. The others decode to their defaults.
+
+    Every watch receives the rule, and a rollout's plan and verdict would be most of its size.
+    """
+    if rule is None:
+        return None
+    rollout = rule.rollout and {
+        "version": rule.rollout.version,
+        "baseline": rule.rollout.baseline,
+        "state": rule.rollout.state,
+    }
+    return msgspec.structs.asdict(rule) | {"rollout": rollout}

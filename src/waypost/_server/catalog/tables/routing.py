@@ -15,8 +15,8 @@ from waypost._server.catalog.history import Author
 from waypost._server.catalog.rows import pack
 from waypost.model import Revision, ServiceName
 
-HISTORY_BYTES_MAX: Final = 1 << 20
-"""The encoded size of the retained changes. It fits about 500 rollouts with four steps each."""
+HISTORY_BYTES_MAX: Final = 2 << 20
+"""The encoded size of the retained changes. It fits about 600 rollouts with four steps each."""
 
 
 class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -28,7 +28,7 @@ class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName
     author: Author
     rule: RoutingRule | None
-    """The rule after the change, or None if it was removed."""
+    """The rule after the change, without its URLs and callers, or None if it was removed."""
 
 
 class RuleHistory:

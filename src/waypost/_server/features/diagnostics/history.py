@@ -10,7 +10,7 @@ from typing import Final
 
 from waypost._protocol.diagnostics import LIMIT_MAX, PastChange, PastChanges, PastService, PastSplit
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.routing import RoutingRule, rollout_text, split_of
+from waypost._protocol.routing import RoutingRule, event_of, rollout_text, split_of
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
@@ -80,10 +80,11 @@ async def with_splits(
             break
         is_due = not request.before or revision < request.before
         if is_due and request.service in ("", service) and shows(service):
-            split = split_of(service, change.rule)
-            who = (author.name, author.address) if shows_author(service) else ("", "")
-            why = rollout_text(split.rollout)
-            splits.append(PastSplit(revision, change.time_ms, author.protocol, *who, split, why))
+            with_names = shows_author(service)
+            who = (author.name, author.address) if with_names else ("", "")
+            split = split_of(service, change.rule, with_names=with_names)
+            what = split, event_of(split), rollout_text(split)
+            splits.append(PastSplit(revision, change.time_ms, author.protocol, *who, *what))
     revisions = sorted(
         [each.revision for each in page.changes] + [each.revision for each in splits]
     )

@@ -6,7 +6,8 @@ snapshot skipped.
 
 A write is recorded if its log entry names a principal. This is the case for every client that sends
 a token, and for all clients while authentication is enforced. The steps that a node takes in a
-rollout are recorded with an empty identity. Key values and token hashes are never recorded.
+rollout are recorded with an empty identity. Key values, token hashes and the URLs of webhooks are
+never recorded.
 
 Logins, rejected requests and key reads do not pass through the replicated log. Each node records
 them in a separate *access log*, aggregated per identity and minute so that clients cannot flood it.
@@ -41,7 +42,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.identities import Grants
 from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing import RoutingRule, event_of, witnesses_of
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.audit.retention import copy_fairly
 from waypost.model import Revision
@@ -362,8 +363,9 @@ def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
         return {"removed": True}
     fields: dict[str, Any] = {"shares": rule.shares, "allows_pinning": rule.allows_pinning}
     if (rollout := rule.rollout) is not None:
-        fields |= {"rollout": rollout.version, "state": rollout.state, "step": rollout.step}
-        fields |= {"why": rollout.why} if rollout.why else {}
+        fields |= {"rollout": rollout.version, "state": event_of(rule), "step": rollout.step}
+        texts = {"why": "" if rollout.is_adjusted else rollout.why, "warning": rollout.warning}
+        fields |= {field: text for field, text in texts.items() if text} | witnesses_of(rule)
     return fields
 
 

@@ -37,7 +37,8 @@ class Cleanup:
         assert rollout is not None
         if is_returning(rule):
             share = rule.shares[rollout.version]
-            returned = within_capacity(rule, share, usable)
+            adjusted = replace(rule, rollout=replace(rollout, is_adjusted=True))
+            returned = within_capacity(adjusted, share, usable)
             return returned if returned.shares[rollout.version] < share else None
         retired = {version: 0.0 for version, share in rule.shares.items() if not share}
         shared = count_of(rule.shares.keys() - retired, usable)
@@ -58,4 +59,4 @@ class Cleanup:
 
 def _with_only(rule: RoutingRule, shares: dict[str, float]) -> RoutingRule:
     assert rule.rollout is not None
-    return replace(rule, shares=shares, rollout=replace(rule.rollout, warning=""))
+    return replace(rule, shares=shares, rollout=replace(rule.rollout, warning="", is_adjusted=True))

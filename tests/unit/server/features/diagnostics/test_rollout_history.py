@@ -1,0 +1,140 @@
+"""Tests for the changes of a rollout in the history, the audit log and watches."""
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from tests.support.nodes import running_server
+from tests.support.secured import administer, allow, bearer, connected, connection_string_for
+from tests.unit.server.catalog.feed import Feed
+from waypost._cli.history import rows_of
+from waypost._client.admin import read_audit
+from waypost._protocol import wire
+from waypost._protocol.commands import ActFor, PutIdentity, Refused, SetAccess, SetRouting
+from waypost._protocol.diagnostics import PastChanges
+from waypost._protocol.identities import OPERATOR, Grants, Quota
+from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.routing import Rollout, RoutingRule, validate_rule
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.features.diagnostics.history import with_splits
+from waypost._server.features.traffic.rollouts.cleanup import Cleanup
+from waypost._server.features.traffic.rollouts.transitions import (
+    at_step,
+    in_state,
+    with_share,
+    within_capacity,
+)
+from waypost.errors import Invalid
+from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_MAX
+
+URL = "http://127.0.0.1:1/secret"
+PLAN = RolloutPlan(steps=(10, 100), witnesses=("t-named",), check_url=URL, notify_url=URL)
+ROLLOUT = Rollout("2", {"1": 100}, PLAN, old_instances=6, ends_ms=2**50, callers=("t-caller",))
+
+
+def started(rollout: Rollout = ROLLOUT) -> RoutingRule:
+    return with_share(RoutingRule({}), rollout, 0)
+
+
+async def test_history_describes_each_kind_of_change() -> None:
+    rules = [started(), at_step(started(), 1, 0, ("(providers)", "web"))]
+    failed = in_state(rules[-1], "rolled_back", "It is slow.", 0, ("web",))
+    rules.append(within_capacity(failed, 95, Counter({"1": 1, "2": 6})))
+    for usable in ({"1": 2, "2": 6}, {"1": 6, "2": 6}, {"3": 6}):
+        adjusted = Cleanup().decide(rules[-1], Counter(usable), 0)
+        assert adjusted is not None
+        rules.append(adjusted)
+    feed = Feed()
+    for rule in rules:
+        feed.one(SetRouting("orders", rule))
+
+    request = wire.Inspect("history", limit=10)
+    page = await with_splits(PastChanges([]), feed.catalog.rule_history, request, bool, bool)
+
+    changes = page.splits[::-1]
+    events = ["waiting", "running", "rolled_back", "returning", "returning", "cleanup"]
+    assert [each.event for each in changes] == events
+    waiting, held, failure, *later = (str(row[3]) for row in rows_of(changes, with_service=False))
+    assert "waiting for healthy instances before step 1 of 2; named witnesses: t-named" in waiting
+    assert "held at 95% before 100%; decided by: (providers), web" in held
+    assert "It is slow; warning: The old version has shrunk from 6 to 1" in failure
+    expected = ("more calls", "all calls", "other versions have taken over")
+    for text, part in zip(later, expected, strict=True):
+        assert (part in text, "slow" in text, "web" in text) == (True, False, False)
+
+
+async def test_only_operators_see_witnesses_and_nobody_sees_urls(tmp_path: Path) -> None:
+    rule = at_step(started(replace(ROLLOUT, overruled=("t-overruled",))), 0, 0)
+    rule = in_state(rule, "paused", "Disputed.", 0, ("t-witness",), "t-accuser")
+    names = ("t-witness", "t-accuser", "t-overruled", "t-named")
+    async with running_server(NodeConfig(data_dir=str(tmp_path))) as server:
+        tokens = [
+            (await allow(server, "ops", operate=("orders",)), True),
+            (await allow(server, "viewer", viewer=True), True),
+            (await allow(server, "other", operate=("stock",)), False),
+            (await allow(server, "orders"), False),
+        ]
+        await administer(server, "secure")
+        await server.registry.write_as_node([SetRouting("orders", rule)])
+
+        for token, sees_names in tokens:
+            for path in ("history", "history?service=orders", "releases/orders"):
+                text = (await server.request(f"/api/v1/{path}", headers=bearer(token))).text
+                assert ("Disputed." in text, "secret" in text) == (True, False)
+                assert [name in text for name in names] == [sees_names] * len(names)
+            async with connected(server, token) as peer:
+                peer.send(wire.WATCH, 1, wire.Watch("orders", rule=True))
+                kind, _, body = await peer.frame()
+            assert kind == wire.RULE
+            sent = wire.decode_rule(body)
+            assert sent is not None
+            assert sent.rollout == Rollout("2", {"1": 100}, state="paused")
+            assert len(body) < 150
+        chunks = read_audit(connection_string_for(server), 60_000, wire.AUDIT)
+        audit = b"".join([chunk async for chunk in chunks])
+
+    assert b"secret" not in audit
+    did = next(d for line in audit.splitlines() for d in json.loads(line)["did"] if "rollout" in d)
+    roles = ("decided_by", "disputed_by", "overruled", "named_witnesses")
+    assert [did[role] for role in roles] == [[name] for name in names]
+
+
+def test_history_outlasts_16_of_the_largest_rules() -> None:
+    def longest(first: int) -> tuple[str, ...]:  # Each of these characters takes four bytes.
+        return tuple(chr(0x20000 + first + n) * TEXT_CHARS_MAX for n in range(RULE_ITEMS_MAX))
+
+    shares, tenants = dict.fromkeys(longest(0), 100 / RULE_ITEMS_MAX), ("t" * 64,) * RULE_ITEMS_MAX
+    url = f"{URL}{chr(0x20000) * STRING_CHARS_MAX}"[:STRING_CHARS_MAX]
+    plan = replace(PLAN, witnesses=longest(100), check_url=url, notify_url=url)
+    rollout = replace(ROLLOUT, baseline=shares, plan=plan, callers=tenants, decided_by=tenants)
+    feed = Feed()
+
+    for _ in range(16):
+        feed.one(SetRouting("hostile", validate_rule(RoutingRule(shares, rollout=rollout))))
+
+    assert feed.catalog.rule_history.floor == 0
+    assert b"secret" not in msgspec.msgpack.encode(list(feed.catalog.rule_history.changes))
+
+
+def test_plan_counts_toward_the_quota() -> None:
+    feed, admin = Feed(), ActFor(OPERATOR, 0)
+    feed.apply(admin, PutIdentity("ops", Grants(operate=("*",)), bytes(32)))
+    feed.apply(admin, SetAccess(is_enforced=True, has_operators=True))
+    generation = feed.catalog.identities.by_name["ops"].generation
+    ops = ActFor("ops", generation, "http", "127.0.0.1", Quota(0, 0, 2_000))
+    large = replace(ROLLOUT, plan=replace(PLAN, check_url=URL + "x" * 2_000))
+
+    outcomes = [
+        feed.apply(ops, SetRouting("orders", started(each)))[0] for each in (large, ROLLOUT)
+    ]
+
+    assert list(map(type, outcomes)) == [Refused, int]
+
+
+def test_witness_with_control_characters_is_refused() -> None:
+    with pytest.raises(Invalid, match="witnesses"):
+        validate_rule(started(replace(ROLLOUT, plan=replace(PLAN, witnesses=("a\x1b[2J",)))))
