@@ -15,6 +15,7 @@ from tests.support.waiting import TIMEOUT_S
 from tests.system.console.shop import Service, Shop
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.rollout_plan import LAST_HELD_SHARE, RolloutPlan
 from waypost._protocol.tally import Tally
 from waypost._server.features.traffic.reports import Traffic
 from waypost.testing._registry import TemporaryRegistry
@@ -41,8 +42,35 @@ def wait_for_refresh(page: Page) -> None:
         page.wait_for_event("request", lambda request: "/traffic/" in request.url)
 
 
+def start_with_options(page: Page) -> None:
+    """Start a rollout without an earlier split, for a version that has no instance yet."""
+    rollout, defaults = page.locator(".rollout"), RolloutPlan()
+    page.locator("main").get_by_role("button", name="Start rollout").click()
+    page.get_by_text("More options").click()
+    for name in ("hold_ms", "max_error_increase", "max_slowdown", "warm_up_ms", "stall_timeout_ms"):
+        default = getattr(defaults, name) / (1000 if name.endswith("_ms") else 1)
+        expect(page.locator(f"[name={name}]")).to_have_attribute("placeholder", f"{default:g}")
+    fields = {"New version": "2.17", "Stall": "3600", "Deadline": "36000", "Witnesses": "web, @k8s"}
+    for label, text in fields.items():
+        page.get_by_label(label).fill(text)
+    page.get_by_label("Only pause").check()
+    assert faults_of(page) == []
+    page.locator("dialog").get_by_role("button", name="Start rollout").click()
+
+    expect(rollout.locator(".badge")).to_have_text("waiting")
+    expect(rollout.locator(".steps")).to_have_text(f"1%10%50%{LAST_HELD_SHARE:g}% → 100%")
+    expect(rollout).to_contain_text(
+        re.compile(r"no healthy instance.*Deadline in 10 h.*only pauses.*witnesses: web, @k8s")
+    )
+    expect(page.locator("tr", has_text="waiting for healthy")).to_contain_text("web, @k8s")
+    act(page, "Abort")
+    act(page, "Remove split")
+    expect(rollout).to_have_count(0)
+
+
 def operate_split_and_rollout(page: Page) -> None:
     split, rollout = page.locator("section.split"), page.locator(".rollout")
+    start_with_options(page)
     act(page, "Set split", {"Share of 2.14": "100"})
     expect(split.locator("tr", has_text="2.14")).to_contain_text("100%")
     expect(page.locator("tr", has_text="2.14 = 100%")).to_be_visible()
@@ -57,7 +85,11 @@ def operate_split_and_rollout(page: Page) -> None:
 
     act(page, "Start rollout", {"New version": "2.15", "Steps": "30, 100"})
     expect(rollout.locator(".badge")).to_have_text("rolled back", timeout=2 * TIMEOUT_S * 1000)
-    expect(rollout.locator(".verdict")).to_contain_text("fails more often")
+    expect(rollout.locator(".verdict.rolled_back")).to_contain_text(
+        re.compile("fails more often.*Compared")
+    )
+    expect(rollout).to_contain_text("Decided by")
+    expect(page.locator("tr", has_text="fails more often")).to_contain_text("Decided by")
 
 
 def read_charts(page: Page) -> None:

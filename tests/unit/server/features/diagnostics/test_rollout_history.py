@@ -87,7 +87,7 @@ async def test_only_operators_see_witnesses_and_nobody_sees_urls(tmp_path: Path)
                 assert ("Disputed." in text, "secret" in text) == (True, False)
                 assert [name in text for name in names] == [sees_names] * len(names)
             async with connected(server, token) as peer:
-                peer.send(wire.WATCH, 1, wire.Watch("orders", rule=True))
+                peer.request(wire.WATCH, wire.Watch("orders", rule=True))
                 kind, _, body = await peer.frame()
             assert kind == wire.RULE
             sent = wire.decode_rule(body)

@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { h } from "./dom.js";
 import { addressOf, badge, cursorPager, field, instanceLink, paged, serviceLink, stateOf, table, time } from "./parts.js";
-import { splitText } from "./split.js";
+import { splitText, witnessTexts } from "./split.js";
 import { t } from "./words.js";
 
 const COMPARED = ["health", "host", "port", "weight", "zone", "version", "tags", "meta", "incarnation"];
@@ -49,11 +49,17 @@ export function changeTable(changes, showsService = true) {
       ? [by, address, t(`${protocol} API`, `${protocol} 接口`)].filter(Boolean).join(" · ")
       : t("the registry", "注册中心");
     if (split) {
-      const state = split.rollout?.state;
+      const { rollout } = split;
+      const witnesses = rollout && !rollout.is_adjusted ? witnessTexts({ ...rollout.plan, ...rollout }) : [];
       return [
         time(change.time_ms),
         showsService ? serviceLink(split.service) : h("span.soft", t("all", "全部")),
-        [badge(!state || state === "running" ? "split" : state), [splitText(split), change.why].filter(Boolean).join("; ")],
+        [
+          badge(change.event === "running" ? "split" : change.event),
+          [splitText(split), change.why].filter(Boolean).join("; "),
+          rollout?.warning && h("div.warn", rollout.warning),
+          witnesses.length > 0 && h("div.soft", witnesses.join(" · ")),
+        ],
         h("span.soft", who),
       ];
     }

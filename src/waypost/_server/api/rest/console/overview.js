@@ -21,7 +21,7 @@ import {
   toneOf,
 } from "./parts.js";
 import { sitesCard } from "./site.js";
-import { isActive, splitText } from "./split.js";
+import { isWaiting, splitText } from "./split.js";
 import { t } from "./words.js";
 
 export const title = () => t("Overview", "概览");
@@ -133,11 +133,15 @@ function errorNote(traffic) {
 }
 
 function splitNote(split) {
-  const { state, version } = split.rollout ?? {};
-  if (state === "completed" && Object.keys(split.shares).length === 1) return null;
-  if (!state) return [badge("split"), h("span.soft", `${splitText(split)} `)];
-  const share = isActive(split.rollout) ? t(` at ${split.shares[version]}%`, `，${split.shares[version]}%`) : "";
-  return [badge(state), h("span.soft", `${t("rollout of", "发布")} ${version}${share} `)];
+  const { shares, rollout } = split;
+  if (!rollout) return [badge("split"), h("span.soft", `${splitText(split)} `)];
+  const { state, version } = rollout;
+  const share = shares[version];
+  if ((state === "completed" && share === 100) || !Object.values(shares).some(Boolean)) return null;
+  return [
+    badge(isWaiting({ ...rollout, shares }) ? "waiting" : state),
+    h("span.soft", `${t("rollout of", "发布")} ${version}${share ? t(` at ${share}%`, `，${share}%`) : ""} `),
+  ];
 }
 
 function instanceNote({ service, instances, by_health, traffic }, failure) {

@@ -126,13 +126,12 @@ function marksOf({ deployments, splits }, toneOf) {
     label: t(`${version} deployed`, `部署 ${version}`),
     text: t(`first instance of ${version}`, `${version} 的首个实例`),
   });
-  const change = ({ time_ms, split }) => {
-    const { state, version } = split.rollout ?? {};
-    const isStep = state === "running";
+  const change = ({ time_ms, split, event }) => {
+    const isStep = ["waiting", "running", "returning"].includes(event);
     return {
       time: time_ms / 1000,
-      tone: !state || isStep ? "soft" : state,
-      label: isStep ? `${split.shares[version]}%` : stateWord(state ?? "split"),
+      tone: isStep || ["split", "cleanup"].includes(event) ? "soft" : event,
+      label: isStep ? `${split.shares[split.rollout.version]}%` : stateWord(event),
       text: splitText(split),
     };
   };
