@@ -178,9 +178,10 @@ export async function rolloutCard({ service, shares, rollout }) {
   const live =
     (isActive(rollout) || may.operate(service)) && (await get(`rollouts/${inPath(service)}`, {}, 1500).catch(unavailable));
   const status = { shares, ...rollout.plan, ...rollout, ...live };
-  const { version, state, why, waiting, warning, deadline_left_ms } = status;
-  const left = durationText(deadline_left_ms / 1000);
+  const { version, state, why, waiting, warning, hold_left_ms, deadline_left_ms } = status;
+  const [hold, left] = [hold_left_ms, deadline_left_ms].map((ms) => durationText(ms / 1000));
   const notes = [
+    hold_left_ms > 0 && !isWaiting(status) && t(`${hold} left in this step`, `本步骤剩余 ${hold}`),
     deadline_left_ms > 0 && t(`Deadline in ${left}`, `距期限还有 ${left}`),
     isActive(status) && status.on_failure === "pause" && t("A failure only pauses the rollout", "失败时只暂停"),
     ...witnessTexts(status),
@@ -212,7 +213,6 @@ function step(status, share, at) {
   const isCurrent = at === current && state !== "completed";
   const isRunning = isCurrent && state === "running" && !isWaiting(status);
   const done = at > current || isWaiting(status) ? 0 : isRunning && hold_ms ? 1 - hold_left_ms / hold_ms : 1;
-  const left = durationText(hold_left_ms / 1000);
   const held = share === 100 && shareText(Math.max(LAST_HELD_SHARE, ...steps.slice(0, at)));
   return h(
     "li",
@@ -223,7 +223,6 @@ function step(status, share, at) {
     h("div.bar.track", done > 0 && h(`span.${isCurrent ? state : "good"}`, { style: `width: ${100 * done}%` })),
     held && `${held} → `,
     shareText(share),
-    isRunning && hold_left_ms > 0 && h("span.soft", t(` · ${left} left`, ` · 剩余 ${left}`)),
   );
 }
 
