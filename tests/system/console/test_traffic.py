@@ -14,8 +14,8 @@ from tests.support.nodes import running_server, server_in_thread
 from tests.support.waiting import TIMEOUT_S
 from tests.system.console.shop import Service, Shop
 from waypost._protocol.commands import SetRouting
-from waypost._protocol.routing import RoutingRule
 from waypost._protocol.rollout_plan import LAST_HELD_SHARE, RolloutPlan
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.tally import Tally
 from waypost._server.features.traffic.reports import Traffic
 from waypost.testing._registry import TemporaryRegistry

@@ -16,7 +16,10 @@ from waypost._server.catalog.rows import pack
 from waypost.model import Revision, ServiceName
 
 HISTORY_BYTES_MAX: Final = 2 << 20
-"""The encoded size of the retained changes. It fits about 600 rollouts with four steps each."""
+"""The encoded size of the retained changes.
+
+It fits about 700 rollouts with four steps each, or 20 of the largest rules.
+"""
 
 
 class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
