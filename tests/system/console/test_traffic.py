@@ -42,35 +42,8 @@ def wait_for_refresh(page: Page) -> None:
         page.wait_for_event("request", lambda request: "/traffic/" in request.url)
 
 
-def start_with_options(page: Page) -> None:
-    """Start a rollout without an earlier split, for a version that has no instance yet."""
-    rollout, defaults = page.locator(".rollout"), RolloutPlan()
-    page.locator("main").get_by_role("button", name="Start rollout").click()
-    page.get_by_text("More options").click()
-    for name in ("hold_ms", "max_error_increase", "max_slowdown", "warm_up_ms", "stall_timeout_ms"):
-        default = getattr(defaults, name) / (1000 if name.endswith("_ms") else 1)
-        expect(page.locator(f"[name={name}]")).to_have_attribute("placeholder", f"{default:g}")
-    fields = {"New version": "2.17", "Stall": "3600", "Deadline": "36000", "Witnesses": "web, @k8s"}
-    for label, text in fields.items():
-        page.get_by_label(label).fill(text)
-    page.get_by_label("Only pause").check()
-    assert faults_of(page) == []
-    page.locator("dialog").get_by_role("button", name="Start rollout").click()
-
-    expect(rollout.locator(".badge")).to_have_text("waiting")
-    expect(rollout.locator(".steps")).to_have_text(f"1%10%50%{LAST_HELD_SHARE:g}% → 100%")
-    expect(rollout).to_contain_text(
-        re.compile(r"no healthy instance.*Deadline in 10 h.*only pauses.*witnesses: web, @k8s")
-    )
-    expect(page.locator("tr", has_text="waiting for healthy")).to_contain_text("web, @k8s")
-    act(page, "Abort")
-    act(page, "Remove split")
-    expect(rollout).to_have_count(0)
-
-
 def operate_split_and_rollout(page: Page) -> None:
     split, rollout = page.locator("section.split"), page.locator(".rollout")
-    start_with_options(page)
     act(page, "Set split", {"Share of 2.14": "100"})
     expect(split.locator("tr", has_text="2.14")).to_contain_text("100%")
     expect(page.locator("tr", has_text="2.14 = 100%")).to_be_visible()
@@ -270,3 +243,36 @@ def test_service_page_handles_odd_names_and_stale_data(
         expect(page.locator("#alarm")).to_contain_text("This page is out of date")
         page.unroute_all(behavior="wait")
         expect(page.locator("#alarm")).to_be_empty()
+
+
+def start_with_options(page: Page) -> None:
+    """Start a rollout of a version that has no instance yet, and check its card."""
+    rollout, defaults = page.locator(".rollout"), RolloutPlan()
+    page.locator("main").get_by_role("button", name="Start rollout").click()
+    page.get_by_text("More options").click()
+    for name in ("hold_ms", "max_error_increase", "max_slowdown", "warm_up_ms", "stall_timeout_ms"):
+        default = getattr(defaults, name) / (1000 if name.endswith("_ms") else 1)
+        expect(page.locator(f"[name={name}]")).to_have_attribute("placeholder", f"{default:g}")
+    fields = {"New version": "2.17", "Stall": "3600", "Deadline": "36000", "Witnesses": "web, @k8s"}
+    for label, text in fields.items():
+        page.get_by_label(label).fill(text)
+    page.get_by_label("Only pause").check()
+    assert faults_of(page) == []
+    page.locator("dialog").get_by_role("button", name="Start rollout").click()
+
+    expect(rollout.locator(".badge")).to_have_text("waiting")
+    expect(rollout.locator(".steps")).to_have_text(f"1%10%50%{LAST_HELD_SHARE:g}% → 100%")
+    expect(rollout).to_contain_text(
+        re.compile(r"no healthy instance.*Deadline in 10 h.*only pauses.*witnesses: web, @k8s")
+    )
+    expect(page.locator("tr", has_text="waiting for healthy")).to_contain_text("web, @k8s")
+
+
+def test_rollout_starts_without_a_split_and_waits_for_instances(
+    waypost_registry: TemporaryRegistry,
+) -> None:
+    url = f"http://{waypost_registry.http_address}/"
+    with waypost.connect() as registry, chromium() as page:
+        registry.register("orders", port=1, version="2.14")
+        page.goto(f"{url}#/service?service=orders")
+        start_with_options(page)

@@ -83,8 +83,10 @@ async def with_splits(
             with_names = shows_author(service)
             who = (author.name, author.address) if with_names else ("", "")
             split = split_of(service, change.rule, with_names=with_names)
-            what = split, event_of(split), rollout_text(split)
-            splits.append(PastSplit(revision, change.time_ms, author.protocol, *who, *what))
+            event, why = event_of(split), rollout_text(split)
+            splits.append(
+                PastSplit(revision, change.time_ms, author.protocol, *who, split, event, why)
+            )
     revisions = sorted(
         [each.revision for each in page.changes] + [each.revision for each in splits]
     )
