@@ -306,7 +306,10 @@ SCENARIOS = {
         plan=(),
     ),
     "slow": Scenario(rolls_back("is slower", last_step=0), CANARY._replace(slower=5), plan=()),
-    "slow-tail": Scenario(rolls_back("is slower"), CANARY._replace(tail=0.03)),
+    # The simulation also misses a tail of 3% in some runs if each step lasts only 15 s.
+    "slow-tail": Scenario(
+        rolls_back("is slower"), CANARY._replace(tail=0.03), plan=("--steps", "10,50,100")
+    ),
     "lost-route": Scenario(rolls_back("lost a route"), CANARY._replace(not_found=0.02)),
     "crash-loop": Scenario(
         rolls_back("restarted|status was (connect|reset)"), CANARY._replace(crashes_after_s=HOLD_S)
