@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
+from waypost._protocol.rollout_plan import RolloutPlan
 
 CANARY = Version(replicas=2)
 THREE_TENANTS = (
@@ -108,3 +109,9 @@ def test_good_version_completes(name: str, count: int) -> None:
 
     print(states)
     assert states["completed"] >= 0.98 * count
+
+
+def test_few_slow_calls_to_the_old_version_do_not_hide_a_slow_tail() -> None:
+    run = Run(Version(tail=0.08), Version(tail=0.015), plan=RolloutPlan(steps=(50, 100)))
+
+    assert "its p97 was" in run.until(120).rollout.why

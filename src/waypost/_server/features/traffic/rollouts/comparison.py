@@ -47,7 +47,9 @@ _PATHS_MAX: Final = 16
 _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
 
-Signal = Literal["errors", "overdue", "no_route", "client_errors", "latency", "tail", "cold"]
+Signal = Literal[
+    "errors", "overdue", "no_route", "client_errors", "latency", "tail", "wide_tail", "cold"
+]
 SIGNALS: Final[tuple[Signal, ...]] = get_args(Signal)
 Path = tuple[str, str]
 """The zones of a consumer and of the instance that it calls."""
@@ -67,6 +69,8 @@ _PERCENTILES: Final = (
     _Percentile("latency", 0.1, 1, SLOWER_S_MIN),
     # The p99 varies more, and a garbage collection alone can add tens of milliseconds.
     _Percentile("tail", 0.01, 2, 0.05),
+    # A few slow calls to the old version raise its p99, and would hide many to the new one.
+    _Percentile("wide_tail", 0.03, 2, 0.05),
 )
 
 

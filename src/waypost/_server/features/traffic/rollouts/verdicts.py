@@ -75,7 +75,7 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
             f"had no response after {OVERDUE_S} s, against {old.overdue:,.0f}."
         )
     else:
-        percent = 99 if signal == "tail" else 90
+        percent = {"tail": 99, "wide_tail": 97}.get(signal, 90)
         why = "is slower than the old version."
         new_ms, old_ms = _quantile_ms(new, percent / 100), _quantile_ms(old, percent / 100)
         if new_ms is not None and old_ms is not None:
