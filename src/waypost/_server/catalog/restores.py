@@ -41,8 +41,11 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
                 catalog.services.put(service, record, marked)
                 count += 1
     for name, rule in sorted(catalog.routing_rules.items()):
-        if rule.rollout is not None and rule.rollout.state == "running":
-            rollout = replace(rule.rollout, state="paused", why=WHY_PAUSED, since_ms=catalog.now_ms)
+        if (rollout := rule.rollout) is not None and rollout.is_active:
+            if rollout.state == "running":
+                rollout = replace(rollout, state="paused", why=WHY_PAUSED, since_ms=catalog.now_ms)
+            # The backup's deadline may have passed, which would leave an operator no time to act.
+            rollout = replace(rollout, ends_ms=catalog.now_ms + rollout.plan.allowed_ms)
             set_routing(catalog, SetRouting(name, replace(rule, rollout=rollout), rule.revision))
     return count
 

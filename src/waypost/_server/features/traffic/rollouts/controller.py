@@ -119,7 +119,9 @@ class RolloutController:
     def _tick(self) -> None:
         node = self._node
         # A node without a quorum misses reports and instances, which must not count as a stall.
-        if self._due_ns is not None and node.clock() >= self._due_ns and not node.is_cut_off:
+        # A restored node first has to renew the deadlines in the backup.
+        can_decide = not (node.is_cut_off or node.restore.is_pending)
+        if self._due_ns is not None and node.clock() >= self._due_ns and can_decide:
             self._due_ns = None
             scheduler().run(self._decide_all())
 

@@ -1,0 +1,343 @@
+"""Start and control rollouts through the HTTP API of a secured node with a fake clock."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import TIMEOUT_S
+from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce
+from waypost._protocol.commands import Deregister
+from waypost._protocol.identities import Grants
+from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
+from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._server.cluster.disaster_recovery import force, plan
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.features.traffic.rollouts.controller import DECIDE_NS
+from waypost._server.features.traffic.rollouts.verdicts import UNCONFIRMED, UNREPORTED
+from waypost.errors import Rejected
+from waypost.testing._controller import FakeClock
+
+ROLLOUT, SPLIT = "/api/v1/rollouts/web", "/api/v1/splits/web"
+GRANTS = {
+    "shop": Grants(resolve=("web",)),
+    "mail": Grants(resolve=("web",)),
+    "ops": Grants(resolve=("web",), operate=("web",)),
+}
+GOOD, BAD = 0.0, 0.5
+"""The fractions of a consumer's calls to the new version that fail."""
+CALLS_PER_S = 200
+
+
+class Harness:
+    """The service "web", whose old version is "1" and whose new version is "2"."""
+
+    def __init__(self, server: LocalServer, clock: FakeClock) -> None:
+        self.server, self.clock = server, clock
+
+    @property
+    def shares(self) -> dict[str, float]:
+        """The shares that consumers follow."""
+        rule = self.server.node.catalog.routing("web")
+        return {} if rule is None else rule.shares
+
+    async def add(self, version: str, *numbers: int) -> None:
+        for number in numbers:
+            host = f"127.1.{version}.{number}"
+            await self.server.register("web", f"{version}-{number}", host=host, version=version)
+
+    async def remove(self, version: str, *numbers: int) -> None:
+        await self.server.registry.write([Deregister("web", f"{version}-{n}") for n in numbers])
+
+    async def start(self, **options: Any) -> RolloutStatus:
+        body = {"version": "2", "steps": [50, 100], "hold_ms": 10_000} | options
+        return await self._request("PUT", body)
+
+    async def act(self, action: str) -> RolloutStatus:
+        return await self._request("POST", {"action": action})
+
+    async def status(self) -> RolloutStatus:
+        return await self._request("GET", None)
+
+    async def run(self, seconds: int, *, is_pinned: bool = False, **failing: float) -> None:
+        """Let time pass, while each named consumer follows the split and reports its calls."""
+        for _ in range(seconds):
+            new = round(CALLS_PER_S * self.shares.get("2", 0) / 100)
+            for name, fraction in failing.items():
+                rows = [InstanceCounts("1-1", "1", _counts(CALLS_PER_S - new, GOOD))]
+                if new:
+                    rows.append(InstanceCounts("2-1", "2", _counts(new, fraction), is_pinned))
+                self.server.features.traffic.report(name, TrafficReport(name, 1_000, {"web": rows}))
+            await self._decide()
+
+    async def _decide(self) -> None:
+        """Advance the clock to the next decision, and wait until that has been stored."""
+        controller = self.server.features.rollouts._controller
+        self.clock.move(DECIDE_NS)
+        async with asyncio.timeout(TIMEOUT_S):
+            while (controller._due_ns or 0) <= self.clock() or controller._writing:
+                controller._tick()
+                await asyncio.sleep(0)
+
+    async def _request(self, method: str, body: object) -> RolloutStatus:
+        response = await self.server.request(ROLLOUT, method=method, json=body)
+        return msgspec.json.decode(response.content, type=RolloutStatus)
+
+
+def _counts(calls: int, failing: float) -> Counts:
+    errors = round(calls * failing)
+    return Counts(calls, errors, {9: calls - errors})
+
+
+@asynccontextmanager
+async def running(node: NodeConfig | None = None) -> AsyncIterator[Harness]:
+    clock = FakeClock()
+    async with running_server(node, clock=clock) as server:
+        if node is None:  # A durable node would also need certificates.
+            await enforce(server, GRANTS)
+            server.client.headers["authorization"] = f"Bearer {ADMIN_TOKEN}"
+        yield Harness(server, clock)
+
+
+@asynccontextmanager
+async def called_service(old: int = 1, new: int = 1) -> AsyncIterator[Harness]:
+    """Yield a service with instances of both versions, which "shop" and "mail" have called."""
+    async with running() as web:
+        await web.add("1", *range(1, old + 1))
+        await web.add("2", *range(1, new + 1))
+        await web.run(1, shop=GOOD, mail=GOOD)
+        yield web
+
+
+# Starting
+
+
+async def test_node_without_traffic_reports_starts_no_rollout() -> None:
+    async with running_server(traffic=False) as server:
+        await server.register("web", "w", host="127.1.0.1", version="1")
+
+        with pytest.raises(Rejected, match="--no-traffic"):
+            await server.features.rollouts.handle(RolloutRequest("web", "start", "2"))
+
+
+async def test_first_rollout_needs_no_split_and_holds_its_last_step() -> None:
+    async with called_service() as web:
+        started = await web.start()
+        assert (started.shares, started.warning) == ({"1": 50, "2": 50}, "")
+        assert (await web.start()).started_ms == started.started_ms
+
+        seen = []
+        for _ in range(30):
+            seen.append(web.shares["2"])
+            await web.run(1, shop=GOOD)
+
+        assert list(dict.fromkeys(seen)) == [50, 95, 100]
+        assert min(seen.count(50), seen.count(95)) >= 10
+        ended = await web.status()
+        assert (ended.state, ended.decided_by) == ("completed", ("shop",))
+
+
+async def test_old_versions_without_a_split_share_the_rest_by_their_instances() -> None:
+    async with called_service(old=3, new=2) as web:
+        await web.add("0", 1)
+
+        assert (await web.start()).shares == {"0": 12.5, "1": 37.5, "2": 50}
+
+
+async def test_each_step_waits_for_its_instances() -> None:
+    async with called_service(old=4) as web:
+        await web.start()
+        await web.run(15, shop=GOOD)
+        assert (web.shares["2"], (await web.status()).instances_needed) == (0, 2)
+
+        await web.add("2", 2)
+        await web.run(5, shop=GOOD)
+        assert web.shares["2"] == 50
+        assert (await web.status()).hold_left_ms >= 5_000
+        await web.run(15, shop=GOOD)
+        assert (web.shares["2"], (await web.status()).instances_needed) == (50, 4)
+
+        await web.add("2", 3, 4)
+        await web.run(1, shop=GOOD)
+        assert web.shares["2"] == 95
+
+
+async def test_version_without_an_instance_is_rolled_back_within_a_minute() -> None:
+    async with called_service(new=0) as web:
+        await web.start()
+        await web.run(45, shop=GOOD)
+        assert (await web.status()).state == "running"
+
+        await web.run(10, shop=GOOD)
+        ended = await web.status()
+        assert (ended.state, "no healthy instance" in ended.why) == ("rolled_back", True)
+
+
+# Evidence
+
+
+@pytest.mark.parametrize(
+    ("earlier", "options", "caller", "state"),
+    [
+        ("shop", {}, "shop", "completed"),
+        ("mail", {}, "shop", "rolled_back"),
+        ("mail", {}, "ops", "completed"),
+        ("mail", {"witnesses": ["shop"]}, "shop", "completed"),
+    ],
+)
+async def test_good_calls_count_only_from_a_credible_tenant(
+    earlier: str, options: dict[str, Any], caller: str, state: str
+) -> None:
+    async with running() as web:
+        await web.add("1", 1)
+        await web.add("2", 1)
+        await web.run(1, is_pinned=False, **{earlier: GOOD})
+        await web.start(**options)
+
+        await web.run(55, is_pinned=False, **{caller: GOOD})
+
+        ended = await web.status()
+        assert (ended.state, UNCONFIRMED in ended.why) == (state, state == "rolled_back")
+
+
+async def test_rollout_without_reports_warns_at_once_and_is_rolled_back() -> None:
+    async with running() as web:
+        await web.add("1", 1)
+        await web.add("2", 1)
+        assert (await web.start()).warning == UNREPORTED
+
+        await web.run(55)
+
+        ended = await web.status()
+        assert (ended.state, ended.step, web.shares) == ("rolled_back", 0, {"1": 100, "2": 0})
+
+
+@pytest.mark.parametrize("failing", [GOOD, BAD])
+async def test_pinned_calls_decide_nothing(failing: float) -> None:
+    async with called_service() as web:
+        await web.start()
+
+        await web.run(30, is_pinned=True, shop=failing)
+
+        assert ((await web.status()).state, web.shares["2"]) == ("running", 50)
+
+
+@pytest.mark.parametrize("outage", ["stopped", "cut off"])
+async def test_outage_of_the_registry_neither_ends_nor_advances_a_rollout(
+    outage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with called_service() as web:
+        await web.start()
+        await web.run(2, shop=GOOD)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(type(web.server.node), "is_cut_off", outage == "cut off")
+            for _ in range(300):
+                web.clock.move(DECIDE_NS)
+                if outage == "cut off":
+                    web.server.features.rollouts._controller._tick()
+                    await asyncio.sleep(0)
+        await web.run(3, shop=GOOD)
+        assert ((await web.status()).state, web.shares["2"]) == ("running", 50)
+
+        await web.run(30, shop=GOOD)
+        assert (await web.status()).state == "completed"
+
+
+async def test_resuming_a_disputed_rollout_ignores_the_tenant() -> None:
+    async with called_service() as web:
+        await web.start(hold_ms=20_000)
+        await web.run(15, shop=GOOD, mail=BAD)
+        paused = await web.status()
+        assert (paused.state, paused.disputed_by, web.shares["2"]) == ("paused", "mail", 50)
+
+        resumed = await web.act("resume")
+        assert resumed.deadline_left_ms > paused.deadline_left_ms
+        assert (resumed.hold_left_ms, resumed.disputed_by) == (20_000, "")
+        await web.run(50, shop=GOOD, mail=BAD)
+
+        ended = await web.status()
+        assert (ended.state, ended.decided_by) == ("completed", ("shop",))
+
+
+# Ending
+
+
+async def test_abort_returns_the_calls_as_a_shrunken_old_version_grows() -> None:
+    async with called_service(old=6, new=6) as web:
+        await web.start(steps=[90, 100])
+        await web.remove("1", 2, 3, 4, 5, 6)
+
+        aborted = await web.act("abort")
+        assert (aborted.state, aborted.shares) == ("aborted", {"1": 25, "2": 75})
+        assert "shrunk from 6 to 1" in aborted.warning
+
+        for added, share in ((2,), 50), ((3, 4), 0):
+            await web.add("1", *added)
+            await web.run(1)
+            assert web.shares == {"1": 100 - share, "2": share}
+        await web.remove("1", 2, 3, 4)
+        await web.run(1)
+        assert web.shares == {"1": 100, "2": 0}
+
+
+async def test_shares_are_dropped_once_a_later_version_replaces_the_instances() -> None:
+    async with called_service(old=2, new=2) as web:
+        await web.start()
+        await web.run(30, shop=GOOD)
+        await web.add("3", 1, 2)
+        await web.run(2)
+        assert web.shares == {"1": 0, "2": 100}
+
+        await web.remove("2", 2)
+        await web.run(1)
+
+        assert web.shares == {"1": 0}
+        assert (await web.status()).shares == {"1": 0, "2": 100}
+        await web.add("4", 1, 2)
+        shares = (await web.start(version="4", steps=[25, 100])).shares
+        assert shares == pytest.approx({"1": 0, "2": 25, "3": 50, "4": 25})
+
+
+async def test_split_of_an_operator_is_never_dropped() -> None:
+    async with called_service() as web:
+        await web.start()
+        await web.act("abort")
+        await web.run(1)
+        await web.server.request(SPLIT, method="PUT", json={"shares": {"1": 100}})
+
+        await web.add("3", 1)
+        await web.remove("1", 1)
+        await web.run(2)
+
+        assert web.shares == {"1": 100}
+
+
+@pytest.mark.parametrize("action", ["resume", "pause"])
+async def test_restored_rollout_waits_for_an_operator_however_old_the_data_is(
+    action: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = NodeConfig(data_dir=str(tmp_path / "data"))
+    async with running(node) as web:
+        await web.add("1", 1)
+        await web.add("2", 1)
+        await web.run(1, shop=GOOD)
+        await web.start()
+        await web.act(action)
+    force(plan([tmp_path / "data"]))
+    time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 86_400 * 10**9)
+
+    async with running(node) as web:
+        await web.run(30, shop=GOOD)
+        assert ((await web.status()).state, web.shares["2"]) == ("paused", 50)
+
+        await web.act("resume")
+        await web.run(30, shop=GOOD)
+        assert (await web.status()).state == "completed"
