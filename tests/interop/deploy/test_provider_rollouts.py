@@ -56,7 +56,6 @@ def test_bad_version_is_rolled_back_within_a_minute(
     old_port, new_port = free_ports(2)
     with SecuredCluster(tmp_path) as cluster:
         provider = cluster.allow("orders")
-        cluster.run("split", "orders", "1=100")
         for each, port in (("1", old_port), (version, new_port)):
             command = [sys.executable, "-m", "uvicorn", "--port", str(port), "--no-access-log"]
             command += ["--factory", "tests.interop.deploy.reported_apps:asgi"]

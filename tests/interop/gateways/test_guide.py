@@ -100,6 +100,8 @@ def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> N
             lambda: f"the version is rolled back: {setup.rollout()} {report}",
             timeout_s=60,
         )
+    # A rollout that measures nothing is rolled back too.
+    assert {"errors": "fails more often", "latency": "is slower"}[fault] in setup.rollout()["why"]
     setup.wait_for_only("1")
     assert "waypost: Ignored" not in report.err
 

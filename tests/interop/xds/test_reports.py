@@ -139,8 +139,14 @@ def test_version_that_is_five_times_slower_is_rolled_back(cluster: SecuredCluste
 @pytest.mark.parametrize("kind", ["grpcio", "envoy"])
 def test_good_version_is_promoted(cluster: SecuredCluster, kind: str) -> None:
     _, _, caller = start_versions(cluster, kind)
+    # No provider reports, so the client's good calls count only if it has reported before.
+    poll_until(lambda: caller.call(5) and traffic_of(cluster)["current"], caller.log)
 
-    assert roll_out(cluster, caller, "--hold", "5s")["state"] == "completed"
+    status = roll_out(cluster, caller, "--hold", "5s")
+
+    assert status["state"] == "completed"
+    compared, _, unseen = status["why"].partition("Not seen:")
+    assert "latency" in (compared if kind == "envoy" else unseen)
 
 
 def test_envoy_reports_why_calls_fail(cluster: SecuredCluster) -> None:

@@ -152,6 +152,7 @@ def rolling_restart(d: Deployment) -> Steps:
 def old_backup_restored(d: Deployment) -> Steps:
     # The backup's split lists neither running version, so each instance gets an equal share.
     d.expected.canary_shares["orders"] = 1 / 2
+    d.expected.may_end_rollout = True
     d.near.restore_backup()
     yield
 
@@ -326,7 +327,7 @@ def provider_agent_replaced(d: Deployment) -> Steps:
 
 @fault(2 * REVEAL_S)
 def faulty_canary(d: Deployment) -> Steps:
-    d.expected.is_canary_faulty = True
+    d.expected.is_canary_faulty = d.expected.may_end_rollout = True
     d.fault_file("canary").touch()
     yield
     d.fault_file("canary").unlink()
@@ -337,6 +338,7 @@ def _roll_back(d: Deployment) -> None:
     d.wait_for_canary(is_listed=False)
     d.wait_until_canary_is_unused()
     d.expected.canary_shares["orders"] = 0.0
+    d.expected.may_end_rollout = True
 
 
 @fault(_AFTER_RESTART_S, prepare=_roll_back)

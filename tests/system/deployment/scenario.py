@@ -82,6 +82,8 @@ def run_scenario(d: Deployment, faults: Sequence[Fault]) -> Result:
     findings = judge(calls, began, ended, d.expected)
     if defect:
         findings.append(f"The deployment did not heal in {_HEAL_S:g} s: {defect}.")
+    elif not d.expected.may_end_rollout and (change := d.rollout_change()):
+        findings.append(change)
     if reports and not poll(lambda: not reports.missing(), _HEAL_S):
         findings.append(f"No report arrived in {_HEAL_S:g} s from {', '.join(reports.missing())}.")
     if not d.is_quick:

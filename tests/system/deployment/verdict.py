@@ -64,6 +64,8 @@ class Expectations:
     clients: tuple[Client, ...] = CONSUMERS
     """The consumers that the deployment has."""
     is_canary_faulty: bool = False
+    may_end_rollout: bool = False
+    """Whether a fault gives a reason to end the rollout. An outage of the registry is none."""
     is_only_fault: bool = False
     """Whether the scenario has a single fault, so that nothing keeps a rollback from the agents."""
     downtimes: list[Downtime] = field(default_factory=list)

@@ -28,6 +28,7 @@ pytestmark = [
 
 ROLLED_BACK = 5
 """The exit code of a rollout that was rolled back."""
+FOLLOWS_FAULTY_VERSION = re.compile("rollout (payments --to 2.0|status storefront --wait)")
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +63,10 @@ class Shell(Process):
         start = len(self.out)
         self.write_line(f'{command}\necho "[exit $?]"')
         output, code = self._wait_for(r"(?s)(.*)\[exit (\d+)\]\n", start).groups()
-        assert int(code) == (ROLLED_BACK if "--to 2.0" in command else 0), f"{command}\n{output}"
+        is_faulty = FOLLOWS_FAULTY_VERSION.search(command)
+        assert int(code) == (ROLLED_BACK if is_faulty else 0), f"{command}\n{output}"
+        # A rollout that measures nothing is rolled back too.
+        assert not is_faulty or "fails more often" in output, output
         if "uvicorn" in command:
             outcome = self._wait_for("Waypost registered|could not be registered|Error", start)
             assert outcome[0] == "Waypost registered", outcome.string

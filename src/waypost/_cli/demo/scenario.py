@@ -261,7 +261,9 @@ class _Scenario:
         status = await self._registry.rollout(SERVICE)
         shown, ended = s_since(began), time.monotonic()
         screen.check(
-            f"The registry rolled it back by itself after {shown}", status.state == "rolled_back"
+            f"The registry rolled it back by itself after {shown}",
+            # A rollout that measures nothing is rolled back too, but without a witness.
+            status.state == "rolled_back" and bool(status.decided_by),
         )
         screen.narrate(status.why or status.waiting)
         screen.measured("Time until the faulty version was rolled back", shown)
