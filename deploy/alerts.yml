@@ -85,6 +85,27 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations: {summary: "The calls of one identity fail, but others succeed or the service is unknown.", runbook: "docs/how-to/runbook.md#waypostcallsdisputed"}
+      # Every node exports every rollout, so the next three rules combine the nodes that are not cut off.
+      - alert: WaypostRolloutRolledBack
+        # The alert ends after 15 minutes, unless the failed version still has a share.
+        expr: >-
+          max by (job, service, version) (
+            waypost_rollout_state{state="rolled_back"} == 1
+            and ignoring (state) (waypost_rollout_change_age_seconds < 900 or waypost_rollout_share_ratio > 0)
+            unless on (job, instance) waypost_hears_majority == 0
+          )
+        labels: {severity: warning}
+        annotations: {summary: "Version {{ $labels.version }} of {{ $labels.service }} was rolled back.", runbook: "docs/how-to/runbook.md#waypostrolloutrolledback"}
+      - alert: WaypostRolloutPaused
+        expr: max by (job, service, version) (waypost_rollout_state{state="paused"} unless on (job, instance) waypost_hears_majority == 0) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations: {summary: "The rollout of {{ $labels.service }} {{ $labels.version }} is paused.", runbook: "docs/how-to/runbook.md#waypostrolloutpaused"}
+      - alert: WaypostRolloutStuck
+        expr: max by (job, service, version) (waypost_rollout_stuck unless on (job, instance) waypost_hears_majority == 0) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations: {summary: "The rollout of {{ $labels.service }} {{ $labels.version }} cannot take its next step.", runbook: "docs/how-to/runbook.md#waypostrolloutstuck"}
       - alert: WaypostLeasesExpiring
         expr: max by (job) (waypost_problems{kind="LeasesExpiring"}) > 0
         labels: {severity: warning}

@@ -19,7 +19,9 @@ def page() -> Iterator[str]:
     )
     yield (
         f"The `waypost_service_` metrics cover the {SERVICES_MAX} least healthy services, and the "
-        f"`waypost_traffic_` metrics cover up to {EXPORTED_MAX:,} versions. Each node counts the "
+        f"`waypost_traffic_` metrics cover up to {EXPORTED_MAX:,} versions. The "
+        f"`waypost_rollout_` metrics cover {SERVICES_MAX} rollouts, the active ones first, and are "
+        "the same on every node, except for the notifications. Each node counts the "
         "traffic of its own clients, so add up the counters of all nodes and "
         "[sources](../explanation/traffic.md)."
     )

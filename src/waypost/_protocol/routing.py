@@ -64,6 +64,8 @@ class Rollout(msgspec.Struct, frozen=True):
     """The witnesses whose reports have led to the current step or state."""
     is_adjusted: bool = False
     """Whether the registry has changed the shares since the rollout ended."""
+    origin: str = ""
+    """The host that started the rollout, which limits the addresses of its webhooks."""
 
     @property
     def is_active(self) -> bool:
@@ -87,18 +89,18 @@ class RoutingRule(msgspec.Struct, frozen=True):
     """The revision at which the rule was stored."""
 
     def for_history(self) -> "RoutingRule":
-        """Return the rule without the URLs, which may hold secrets, and without the callers."""
+        """Return the rule without the URLs, which may hold secrets, the callers and the origin."""
         if self.rollout is None:
             return self
         plan = replace(self.rollout.plan, check_url="", notify_url="")
-        return replace(self, rollout=replace(self.rollout, plan=plan, callers=()))
+        return replace(self, rollout=replace(self.rollout, plan=plan, callers=(), origin=""))
 
     def anonymous(self) -> "RoutingRule":
         """Return the rule without the names and URLs that only operators may see."""
         if self.rollout is None:
             return self
         rollout = replace(self.rollout, callers=(), overruled=(), disputed_by="", decided_by=())
-        return replace(self, rollout=replace(rollout, plan=rollout.plan.anonymous()))
+        return replace(self, rollout=replace(rollout, plan=rollout.plan.anonymous(), origin=""))
 
     @property
     def has_shares(self) -> bool:

@@ -38,6 +38,7 @@ from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.script_probe import Scripts
 from waypost._server.features.checks.silent_ports import SilentPorts
+from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.features.diagnostics.node_metrics import metrics_of
@@ -51,6 +52,7 @@ from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.controller import RolloutController
+from waypost._server.features.traffic.rollouts.notifications import Notifications
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.listeners import (
@@ -118,7 +120,7 @@ def build_features(
 
     Args:
         registry: The node's basic operations.
-        dialer: Opens the connections of health checks.
+        dialer: Opens the connections of health checks and webhooks.
         backup_schedule: Returns the state of the scheduled backups. None if there are none.
 
     Returns:
@@ -145,6 +147,9 @@ def build_features(
     )
     node.on_tick.extend((traffic.tick, overdue.tick, addresses.tick))
     node.on_stop.extend((load_rounds.close, traffic.close, overdue.close))
+    webhooks = Webhooks(probes, dialer)
+    controller = RolloutController(node, routing, traffic, webhooks)
+    registry.metrics.add(Notifications(node, webhooks).metrics)
 
     RefusedLogins(registry, issuers)
     registry.metrics.add(Monitor(node, registry.unfiltered, traffic).agents.metrics)
@@ -160,15 +165,15 @@ def build_features(
         workload_logins=WorkloadLogins(registry, issuers),
         former_owners=FormerOwners(node),
         routing=routing,
-        rollouts=RolloutOperations(
-            node, routing, RolloutController(node, routing, traffic), traffic.store
-        ),
+        rollouts=RolloutOperations(node, routing, controller, traffic.store, webhooks),
         traffic=traffic,
         addresses=addresses,
         attempts=AttemptReports(traffic, addresses),
         overdue=overdue,
         load_rounds=load_rounds,
-        diagnostics=Diagnostics(registry, NodeReports(node, peers, backup_schedule), traffic),
+        diagnostics=Diagnostics(
+            registry, NodeReports(node, peers, backup_schedule), traffic, controller
+        ),
         keys=KeyOperations(registry),
         overrides=OverrideOperations(registry),
     )

@@ -32,6 +32,7 @@ from waypost._server.pki.cluster_secret import generate_cluster_secret
 Scenario = Callable[["Lab"], Iterator[NodeProcess]]
 FAILURES: dict[str, tuple[str, Scenario]] = {}
 """The expected severity and the scenario for each kind of problem."""
+_ROLLOUT = "/api/v1/rollouts/orders"
 
 
 class Lab:
@@ -338,6 +339,35 @@ def fail_calls_of_one_identity(lab: Lab) -> Iterator[NodeProcess]:
     lab.keep_calling(web.strip(), "orders", lambda: not is_repaired.is_set())
     yield node
     is_repaired.set()
+
+
+def start_rollout(lab: Lab, **plan: object) -> NodeProcess:
+    """Start a rollout whose new version has no instance."""
+    node = lab.single()
+    lab.register(node, "orders", version="1")
+    lab.request(node, "PUT", _ROLLOUT, json={"version": "2", **plan}).raise_for_status()
+    return node
+
+
+@causes("RolloutRolledBack", "warning")
+def roll_out_a_missing_version(lab: Lab) -> Iterator[NodeProcess]:
+    node = start_rollout(lab, stall_timeout_ms=1_000)
+    yield node
+    lab.request(node, "DELETE", "/api/v1/splits/orders").raise_for_status()
+
+
+@causes("RolloutPaused", "warning")
+def pause_a_rollout(lab: Lab) -> Iterator[NodeProcess]:
+    node = start_rollout(lab, stall_timeout_ms=1_000, on_failure="pause")
+    yield node
+    assert lab.run(node, "rollout", "abort", "orders")[0] == 0
+
+
+@causes("RolloutStuck", "warning")
+def let_a_rollout_wait(lab: Lab) -> Iterator[NodeProcess]:
+    node = start_rollout(lab, hold_ms=0, stall_timeout_ms=120_000, deadline_ms=120_000)
+    yield node
+    assert lab.run(node, "rollout", "abort", "orders")[0] == 0
 
 
 @causes("LeasesExpiring", "warning")

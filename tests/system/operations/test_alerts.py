@@ -15,12 +15,15 @@ from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
 from tests.system.operations.failures import FAILURES, Lab
 from waypost._protocol.problems import KINDS
+from waypost._server.features.diagnostics.rollouts import RECENT_MS
 
 RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
 SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
-WITH_OWN_METRIC = {"ServiceDown", "CallsFailing", "AgentDown"}
+WITH_OWN_METRIC = {"ServiceDown", "CallsFailing", "AgentDown"} | {
+    kind for kind in KINDS if kind.startswith("Rollout")
+}
 """The kinds whose alerts do not use ``waypost_problems``."""
 RATINGS = {"critical": "bad", "error": "bad", "warning": "poor"}
 
@@ -173,9 +176,45 @@ def test_service_is_down_unless_a_pause_keeps_its_instances(
     assert fire_exactly({name: str(value) for name, value in series.items()}, tmp_path, expected)
 
 
+def test_rollout_alerts_fire_once_for_all_nodes_and_end(tmp_path: Path) -> None:
+    series = {'waypost_hears_majority{job="waypost",instance="c"}': "0x30"}
+    for node in "abc":
+        for service, share in (("returned", 0), ("returning", 0.2)):
+            labels = f'job="waypost",instance="{node}",service="{service}"'
+            series[f'waypost_rollout_state{{{labels},state="rolled_back"}}'] = "1x30"
+            series[f"waypost_rollout_change_age_seconds{{{labels}}}"] = "0+60x30"
+            series[f"waypost_rollout_share_ratio{{{labels}}}"] = f"{share}x20 0x9"
+        # The node that is cut off never learns that the rollouts have continued.
+        labels, values = f'job="waypost",instance="{node}"', "1x30" if node == "c" else "1x5 0x24"
+        series[f'waypost_rollout_state{{{labels},service="paused",state="paused"}}'] = values
+        series[f'waypost_rollout_stuck{{{labels},service="stuck"}}'] = values
+    expected = {
+        120: ["returned", "returning", "paused", "stuck"],
+        RECENT_MS // 1000 - 60: ["returned", "returning"],
+        RECENT_MS // 1000: ["returning"],
+        1500: [],
+    }
+    checks = [
+        {
+            "expr": 'count by (service) (ALERTS{alertstate="firing"})',
+            "eval_time": f"{time_s}s",
+            "exp_samples": [{"labels": f'{{service="{each}"}}', "value": 1} for each in services],
+        }
+        for time_s, services in expected.items()
+    ]
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": checks}
+    (path := tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "15s", "tests": [test]})
+    )
+
+    subprocess.run(["promtool", "test", "rules", path], check=True)
+
+
 def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:
     leader, *_ = lab.cluster("--backup-dir", str(lab.folder / "backups"))
-    lab.register(leader, "orders")
+    lab.register(leader, "orders", version="1")
+    lab.request(leader, "PUT", "/api/v1/rollouts/orders", json={"version": "2"})
     lab.keep_calling(leader.address, "orders", lambda: True)
     lab.keep_calling(leader.address, "unknown", lambda: False)
     used = re.findall(r"\b(?:waypost|process)_\w+", (ROOT / "deploy/grafana.json").read_text())

@@ -213,6 +213,56 @@ GROUPS: Final = {
             "Versions of services omitted from the traffic metrics.",
         ),
     ),
+    "Rollouts": (
+        Definition(
+            "waypost_rollout_state",
+            "gauge",
+            "1 for the state of a service's latest rollout, and 0 for the other states.",
+            ("service", "version", "state"),
+        ),
+        Definition(
+            "waypost_rollout_step",
+            "gauge",
+            "The current or last step, counted from 1.",
+            ("service", "version"),
+        ),
+        Definition(
+            "waypost_rollout_share_ratio",
+            "gauge",
+            "The new version's share of the calls, from 0 to 1.",
+            ("service", "version"),
+        ),
+        Definition(
+            "waypost_rollout_waiting",
+            "gauge",
+            "1 if the rollout waits for something other than its hold time, otherwise 0.",
+            ("service", "version"),
+        ),
+        Definition(
+            "waypost_rollout_stuck",
+            "gauge",
+            "1 if the next step of a running rollout is long overdue, otherwise 0.",
+            ("service", "version"),
+        ),
+        Definition(
+            "waypost_rollout_warning",
+            "gauge",
+            "1 if the status has a warning, such as a shrunken old version, otherwise 0.",
+            ("service", "version"),
+        ),
+        Definition(
+            "waypost_rollout_change_age_seconds",
+            "gauge",
+            "Seconds since the step or the state last changed.",
+            ("service", "version"),
+        ),
+        Definition(
+            "waypost_rollout_notifications_total",
+            "counter",
+            "Notifications that this node has delivered, or has failed to deliver.",
+            ("result",),
+        ),
+    ),
     "Load": (
         Definition("waypost_connections", "gauge", "Open native connections."),
         Definition("waypost_watchers", "gauge", "Open watches across all APIs."),

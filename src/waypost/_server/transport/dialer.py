@@ -1,4 +1,4 @@
-"""Connect to registered addresses for health checks and reachability tests.
+"""Connect to registered addresses for health checks, reachability tests and webhooks.
 
 A host name is resolved once, its addresses are checked against ``allowed_addresses``, and the
 connection uses one of the checked addresses. This prevents DNS rebinding attacks. The owner of a
@@ -158,12 +158,13 @@ class Dialer:
             NotDialled: No address is allowed, or the connection limit is reached.
             OSError: The name lookup failed, or ``talk`` failed for every address.
         """
-        addresses = await self._allowed_addresses(host, registered_from, redirected_by)
+        addresses = await self.allowed_addresses(host, registered_from, redirected_by)
         return await try_each(addresses, lambda address: self._counting(address, talk))
 
-    async def _allowed_addresses(
-        self, host: str, registered_from: str, redirected_by: str
+    async def allowed_addresses(
+        self, host: str, registered_from: str, redirected_by: str = ""
     ) -> list[str]:
+        """Return the addresses that ``dial`` would try, or raise the same errors."""
         addresses = await self._names.resolve(host)
         verdicts = {address: self.allowed.judge(address) for address in addresses}
         theirs: set[Address | None] = set()

@@ -331,7 +331,9 @@ class RequestHandler:
                 )
             case wire.ROLLOUT:
                 rollout, rollouts = _bounded(wire.decode_rollout(body)), self._features.rollouts
-                self._respond_later(frame_id, wire.PIECE, lambda: rollouts.handle(rollout))
+                self._respond_later(
+                    frame_id, wire.PIECE, lambda: rollouts.handle(rollout, self._client_address)
+                )
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
             case wire.TRAFFIC:

@@ -43,4 +43,4 @@ async def control_rollout(call: Call, body: ActionBody) -> Response:
 
 
 async def _respond(call: Call, request: RolloutRequest) -> Response:
-    return json_response(await call.features.rollouts.handle(request))
+    return json_response(await call.features.rollouts.handle(request, call.sender))

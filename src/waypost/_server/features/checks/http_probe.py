@@ -202,7 +202,8 @@ class HttpResponseReader:
             text += f" Location: {_without_password(self._location)[:500]}"
             if self._check.follow_redirects:
                 elsewhere = _redirected(self._check, self._code, self._location)
-        return ProbeResult(status_of(self._code), f"{text} Output: {output}", elsewhere=elsewhere)
+        text += f" Output: {output}"
+        return ProbeResult(status_of(self._code), text, elsewhere=elsewhere, http_status=self._code)
 
     def _failure(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"{shown(self._check)}: {why}")

@@ -34,3 +34,5 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     """
     elsewhere: Check | None = None
     """Another check that must be run to get the final result, for example after a redirect."""
+    http_status: int = 0
+    """The status code of the response to a plain HTTP check, or 0."""

@@ -18,6 +18,7 @@ from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.agents import AgentSurvey
 from waypost._server.features.diagnostics.node_reports import missing_services
+from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.consumers import is_drained
 from waypost._server.registry.node import Node
@@ -53,7 +54,7 @@ _SCAN_STEPS: Final = 1_000
 _SCAN_PAUSE_TICKS: Final = 10
 """The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
 _SURVEY_NS: Final = 1_000_000_000
-"""The interval between reviews of all calls and agents, which is short compared with any alert."""
+"""The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
 
 _State = Literal["lost", "suspect", "out of use"]
 """The reason why a service has no healthy instance."""
@@ -97,6 +98,7 @@ class Monitor:
     def __init__(self, node: Node, view: ReadView, traffic: Traffic) -> None:
         self._node, self._view, self._traffic = node, view, traffic
         self.agents = AgentSurvey(node)
+        self._rollouts = RolloutSurvey(node)
         self._survey_at_ns: int | None = 0
         """The time of the next survey, or None during one."""
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
@@ -112,6 +114,7 @@ class Monitor:
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
         node.problems.add_filtered(self._check_calls)
+        node.problems.add_filtered(self._rollouts.problems)
         for source in (self._check_services, self.agents.problems):
             node.problems.add(source, is_private=True)
 
@@ -203,6 +206,7 @@ class Monitor:
         try:
             yield from self._traffic.judge_calls(exists)
             yield from self.agents.update()
+            yield from self._rollouts.update()
         finally:
             self._survey_at_ns = self._node.clock() + _SURVEY_NS
 

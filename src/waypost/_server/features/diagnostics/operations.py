@@ -33,7 +33,9 @@ from waypost._server.features.diagnostics.node_reports import (
 )
 from waypost._server.features.diagnostics.ranking import ORDERS, has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
+from waypost._server.features.diagnostics.rollouts import rollout_metrics
 from waypost._server.features.traffic.reports import Traffic
+from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.store import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import (
     called_but_unknown,
@@ -97,11 +99,18 @@ def _may_inspect(service: str) -> bool:
 class Diagnostics:
     """The diagnostic queries that all APIs share."""
 
-    def __init__(self, registry: NodeRegistry, reports: NodeReports, traffic: Traffic) -> None:
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        reports: NodeReports,
+        traffic: Traffic,
+        rollouts: RolloutController,
+    ) -> None:
         self._registry = registry
         self._node = registry.node
         self._reports = reports
         self._traffic = traffic
+        self._rollouts = rollouts
         self._query: Query | None = None
         self._matches: dict[str, tuple[Revision | None, bool]] = {}
         """Whether each service matched the most recent query.
@@ -235,8 +244,10 @@ class Diagnostics:
     async def service_metrics(self) -> list[Metric]:
         """Return the metrics of the services that the principal may resolve."""
         services = await self.worst_first(set(missing_services(self._node)))
-        traffic = await traffic_metrics(self._traffic, self._registry.visible().catalog.shows)
-        return metrics_of_services(services) + traffic
+        shows = self._registry.visible().catalog.shows
+        traffic = await traffic_metrics(self._traffic, shows)
+        rollouts = await rollout_metrics(self._node, self._rollouts, shows)
+        return metrics_of_services(services) + traffic + rollouts
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
         catalog, select_rows = self._node.catalog, self._node.observers.responses.select_rows

@@ -1,7 +1,7 @@
 """Rollouts, which move a service's traffic to a new version in steps.
 
 ``operations`` handles an operator's requests, and ``controller`` connects the other modules to a
-node. Those modules perform no I/O:
+node. ``external_checks`` and ``notifications`` call the webhooks. The rest performs no I/O:
 
 - ``progress`` decides on the next step, and ``transitions`` builds the routing rule for it.
 - ``fleet`` follows the instances, and ``observation`` measures the time that reports cover.

@@ -20,8 +20,10 @@ from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.traffic import InstanceCounts, TrafficSource
 from waypost._server.catalog.permissions import may
 from waypost._server.catalog.rows import unpack
+from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.cleanup import Cleanup
+from waypost._server.features.traffic.rollouts.external_checks import ExternalChecks
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.features.traffic.rollouts.verdicts import status_of
@@ -48,8 +50,11 @@ class _Ended(NamedTuple):
 class RolloutController:
     """Evaluates the rollouts on one node."""
 
-    def __init__(self, node: Node, routing: RoutingOperations, traffic: Traffic) -> None:
+    def __init__(
+        self, node: Node, routing: RoutingOperations, traffic: Traffic, webhooks: Webhooks
+    ) -> None:
         self._node, self._routing = node, routing
+        self._checks = ExternalChecks(node, webhooks, self._progress_of)
         self._active: dict[ServiceName, Progress] = {}
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
         """The instances of each service with an active rollout, and their revision."""
@@ -91,6 +96,7 @@ class RolloutController:
         if rule is None or rule.rollout is None or not rule.rollout.is_active:
             self._active.pop(service, None)
             self._fleets.pop(service, None)
+            self._checks.cancel(service)
             return None
         if progress is None or _attempt_of(progress.rollout) != _attempt_of(rule.rollout):
             may_operate = partial(self._may_operate, service)
@@ -144,6 +150,7 @@ class RolloutController:
         if self._progress_of(service) is progress:
             self._fleets[service] = scanned
             self._write(service, progress.decide(self.now_ms, scanned[1]))
+            self._checks.call_if_due(service, progress)
 
     def _clean_up(self, service: ServiceName) -> Steps[None]:
         node, ended = self._node, self._ended.pop(service, None)

@@ -15,6 +15,7 @@ from waypost._protocol.preference import tier_of, tiers_of
 from waypost._protocol.rollout_plan import validate_plan
 from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.fleet import Fleet, count_of
 from waypost._server.features.traffic.rollouts.transitions import (
@@ -27,7 +28,7 @@ from waypost._server.features.traffic.rollouts.transitions import (
 from waypost._server.features.traffic.rollouts.verdicts import UNREPORTED
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
 from waypost._server.features.traffic.store import TrafficStore
-from waypost._server.registry.auth.principals import is_allowed, require
+from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, origin_of, require
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import in_slices
 from waypost._server.tenants import tenant_of
@@ -48,15 +49,18 @@ class RolloutOperations:
         routing: RoutingOperations,
         controller: RolloutController,
         store: TrafficStore,
+        webhooks: Webhooks,
     ) -> None:
         self._node, self._routing = node, routing
-        self._controller, self._store = controller, store
+        self._controller, self._store, self._webhooks = controller, store, webhooks
 
-    async def handle(self, request: RolloutRequest) -> RolloutStatus:
+    async def handle(self, request: RolloutRequest, client: str = "") -> RolloutStatus:
         """Perform an action, and return the status of the service's rollout afterward.
 
+        ``client`` is the address that sent the request, or "" if it came through a proxy.
+
         Raises:
-            Invalid: The service name, the version or the plan is invalid.
+            Invalid: The service name, the version or the plan is invalid, or a webhook is blocked.
             Denied: The principal may not resolve the service, or may not operate it.
             UnknownRollout: The service has no rollout.
             Rejected: The action does not fit the rollout's state, or reports are switched off.
@@ -72,7 +76,10 @@ class RolloutOperations:
                     "A rollout needs traffic reports, which this node does not collect. Start "
                     "the nodes without --no-traffic, or set a split."
                 )
-            await self._update(service, lambda rule: self._start(service, request, rule, fleet))
+            origin = await self._admit_webhooks(service, request, client)
+            await self._update(
+                service, lambda rule: self._start(service, request, rule, fleet, origin)
+            )
         else:
             fleet = await self._scan(service)
             await self._update(service, lambda rule: self._act(request, rule, fleet))
@@ -125,8 +132,27 @@ class RolloutOperations:
         await self._node.barrier()
         return await in_slices(self._controller.scan(service))
 
+    async def _admit_webhooks(
+        self, service: ServiceName, request: RolloutRequest, client: str
+    ) -> str:
+        """Validate the URLs of a plan, and return the origin for their requests."""
+        plan, rule = request.plan, self._routing.get(service)
+        before = rule.rollout if rule else None
+        if before and before.is_active and (before.version, before.plan) == (request.version, plan):
+            return before.origin  # A repeated request must succeed even if a lookup fails now.
+        origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
+        for field, url in (("check_url", plan.check_url), ("notify_url", plan.notify_url)):
+            if url:
+                await self._webhooks.validate(url, origin, field)
+        return origin
+
     def _start(
-        self, service: ServiceName, request: RolloutRequest, rule: RoutingRule | None, fleet: Fleet
+        self,
+        service: ServiceName,
+        request: RolloutRequest,
+        rule: RoutingRule | None,
+        fleet: Fleet,
+        origin: str,
     ) -> RoutingRule:
         rule, version, plan = rule or RoutingRule({}), request.version, request.plan
         if (before := rule.rollout) is not None:
@@ -149,6 +175,7 @@ class RolloutOperations:
             ends_ms=now_ms + plan.allowed_ms,
             old_instances=count_of(baseline, fleet.usable),
             callers=tuple(each or ANYONE for each in self._store.callers_of(service)),
+            origin=origin,
         )
         rule = with_share(rule, rollout, 0)
         has_instances = fleet.healthy[version] >= instances_needed(rollout, 0)

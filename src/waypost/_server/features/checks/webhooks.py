@@ -1,0 +1,100 @@
+"""Post JSON to a URL that a client has chosen, with the client and the rules of health checks.
+
+A webhook's URL is often its only credential, and the response may come from an internal server. The
+texts that this module returns therefore contain neither, except for the status code, which a health
+check reveals too. Redirects are not followed, because they would send the body to another server.
+"""
+
+from typing import Final
+
+from waypost._protocol.health_checks import Check, validate_check
+from waypost._server.features.checks.probe import Probes, where
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.transport.dialer import Dialer, NotDialled
+from waypost.errors import Invalid, Unavailable
+from waypost.model._limits import TARGET_CHARS_MAX
+
+TIMEOUT_S: Final = 10
+"""How long a webhook may take. It is the default of a health check, and allows a slow query."""
+_HEADERS: Final = {"content-type": "application/json", "user-agent": "Waypost webhook"}
+
+
+class Webhooks:
+    """Sends requests to webhooks. An ``origin`` has the meaning of ``Check.registered_from``."""
+
+    def __init__(self, probes: Probes, dialer: Dialer) -> None:
+        self._probes, self._dialer = probes, dialer
+        self.origin_of = dialer.allowed.registered_from
+
+    async def validate(self, url: str, origin: str, field: str) -> None:
+        """Check that this node could connect to a URL, without connecting.
+
+        Raises:
+            Invalid: The URL is malformed, or its host is unknown or blocked.
+            Unavailable: The node has too many pending lookups.
+        """
+        try:
+            validate_check(check := _request(url, origin, ""))
+            host, _, _ = where(check)
+        except (Invalid, ValueError):
+            raise Invalid(
+                f"The value of {field} is not a valid URL. Use at most {TARGET_CHARS_MAX} "
+                "characters that start with http:// or https://.",
+                field=field,
+            ) from None
+        try:
+            await self._dialer.load_names(host, origin)
+            await self._dialer.allowed_addresses(host, origin)
+        except NotDialled as error:
+            if error.is_busy:
+                raise Unavailable(
+                    f"This node has too many pending lookups to check {field}. Try again."
+                ) from None
+            raise Invalid(
+                f"This node may not connect to the host in {field}. Use an address that health "
+                "checks may reach, or add its network to --check-allow on every node.",
+                field=field,
+            ) from None
+        except (OSError, ValueError):
+            raise Invalid(
+                f"This node cannot resolve the host in {field}. Check the spelling, and the node's "
+                "name server.",
+                field=field,
+            ) from None
+
+    async def post(self, url: str, origin: str, body: bytes) -> str:
+        """Send one request. Return "" for a 2xx response, or else a sentence about the failure."""
+        result = await self._probes.probe(_request(url, origin, body.decode()))
+        return "" if result.status == "passing" else _describe(result)
+
+
+def _request(url: str, origin: str, body: str) -> Check:
+    return Check(
+        "webhook",
+        kind="http",
+        target=url,
+        timeout_ms=TIMEOUT_S * 1000,
+        method="POST",
+        headers=_HEADERS,
+        body=body,
+        follow_redirects=False,
+        registered_from=origin,
+    )
+
+
+def _describe(result: ProbeResult) -> str:
+    if 300 <= result.http_status < 400:
+        return f"The webhook responded with {result.http_status}, but redirects are not followed."
+    if result.http_status:
+        return f"The webhook responded with {result.http_status}."
+    if result.is_forbidden:
+        return "The node may not connect to the webhook's address. See --check-allow."
+    if result.is_busy:
+        return "The node has too many connections or lookups to call the webhook."
+    if result.is_slow:
+        return f"The webhook did not respond within {TIMEOUT_S} s."
+    if result.is_refused:
+        return "The webhook refused the connection."
+    if result.is_unreachable:
+        return "The connection to the webhook failed. Check its host name and its certificate."
+    return "The webhook sent no valid HTTP response."

@@ -1,0 +1,111 @@
+"""Report the rollouts as metrics, and those that need attention as problems.
+
+Whether a rollout needs attention depends only on its replicated rule and on the cluster time. All
+nodes therefore agree, even after a restart. The problems are warnings, because the registry works.
+"""
+
+from collections.abc import Iterator
+from typing import Final, get_args
+
+from waypost._protocol.problems import NodeProblem
+from waypost._protocol.routing import RolloutState, RoutingRule
+from waypost._server.catalog.tables.ownership import ROUTING
+from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
+from waypost._server.features.traffic.rollouts.controller import RolloutController
+from waypost._server.features.traffic.rollouts.transitions import is_returning
+from waypost._server.registry.metrics import Metric, Samples, metric
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import Steps, cooperatively
+from waypost._server.runtime.problems import Shows, listed
+from waypost._server.tenants import in_turns
+from waypost.model import ServiceName
+
+RECENT_MS: Final = 900_000
+"""How long a rollback is reported, so that its alert reaches a person. The alert has this value."""
+STUCK_MS: Final = 300_000
+"""How long a step may be overdue. That is enough to start more instances."""
+STUCK_SHARE: Final = 0.1
+"""The same as a share of the time until the deadline, so that the alert precedes a short one."""
+
+_STATES: Final[tuple[RolloutState, ...]] = get_args(RolloutState)
+_MESSAGES: Final = {
+    "RolloutRolledBack": "The rollout of {} was rolled back.",
+    "RolloutPaused": "The rollout of {} is paused.",
+    "RolloutStuck": "The rollout of {} cannot take its next step.",
+}
+_GAUGES: Final = "step", "share_ratio", "waiting", "stuck", "warning", "change_age_seconds"
+
+
+def _problem_of(rule: RoutingRule, now_ms: int) -> str:
+    """Return the kind of problem that a rule's rollout has, or ""."""
+    if (rollout := rule.rollout) is None:
+        return ""
+    plan, age_ms = rollout.plan, now_ms - rollout.since_ms
+    if rollout.state == "running":
+        planned_ms = plan.hold_ms + plan.warm_up_ms if rule.shares.get(rollout.version) else 0
+        is_stuck = age_ms - planned_ms > min(STUCK_MS, STUCK_SHARE * plan.allowed_ms)
+        return "RolloutStuck" if is_stuck else ""
+    if rollout.state == "rolled_back" and (age_ms < RECENT_MS or is_returning(rule)):
+        return "RolloutRolledBack"
+    return "RolloutPaused" if rollout.state == "paused" else ""
+
+
+class RolloutSurvey:
+    """The rollouts that needed attention at the latest ``update``."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._services: dict[str, list[ServiceName]] = {}
+        """The services with each kind of problem."""
+
+    def update(self) -> Steps[None]:
+        node, found = self._node, dict[str, list[ServiceName]]()
+        now_ms = node.writes.cluster_ms(node.clock())
+        for service, rule in list(node.catalog.routing_rules.items()):
+            if kind := _problem_of(rule, now_ms):
+                found.setdefault(kind, []).append(service)
+            yield
+        self._services = found
+
+    def problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
+        if self._node.is_cut_off:
+            return
+        for kind, services in self._services.items():
+            if names := sorted(filter(shows, services)):
+                message = _MESSAGES[kind].format(listed(names))
+                fix = "Run 'waypost rollout status NAME' to see why."
+                yield NodeProblem(kind, "warning", f"{message} {fix}")
+
+
+async def rollout_metrics(node: Node, controller: RolloutController, shows: Shows) -> list[Metric]:
+    """Return the metrics of the latest rollouts of the services that the reader may see."""
+    now_ms, owners = controller.now_ms, node.catalog.owners
+    ranked = sorted(
+        [
+            (not (rollout.is_active or _problem_of(rule, now_ms)), -rollout.since_ms, service)
+            async for service, rule in cooperatively(list(node.catalog.routing_rules.items()))
+            if (rollout := rule.rollout) is not None and shows(service)
+        ]
+    )
+    services = in_turns((each[-1] for each in ranked), lambda it: owners.owner_of((ROUTING, it)))
+    samples: dict[str, Samples] = {name: [] for name in ("state", *_GAUGES)}
+    async for service in cooperatively(services[:SERVICES_MAX]):
+        current = node.catalog.routing_rules.get(service)
+        if current is None or current.rollout is None:
+            continue
+        status = controller.status(service, current)
+        labels = {"service": service, "version": status.version}
+        samples["state"] += (
+            (labels | {"state": state}, float(state == status.state)) for state in _STATES
+        )
+        values = (
+            status.step + 1,
+            status.shares.get(status.version, 0) / 100,
+            bool(status.waiting),
+            _problem_of(current, now_ms) == "RolloutStuck",
+            bool(status.warning),
+            max(0, now_ms - current.rollout.since_ms) // 1000,
+        )
+        for name, value in zip(_GAUGES, values, strict=True):
+            samples[name].append((labels, float(value)))
+    return [metric(f"waypost_rollout_{name}", each) for name, each in samples.items()]

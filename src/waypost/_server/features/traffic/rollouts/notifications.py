@@ -1,0 +1,247 @@
+"""Send each change of a rollout's step or state to its webhook.
+
+Every node derives the notifications from the log, so the author of a change does not matter, and a
+delivery never delays a rollout. Only the coordinator sends them, one at a time for each service. It
+reports each finished notification to the other nodes, which then drop their copies. A new
+coordinator sends the remaining ones, so it may repeat a notification that was in flight.
+
+The queues are not stored. A node that starts queues each rollout's latest change if it is recent.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections import Counter, deque
+from collections.abc import Collection
+from contextvars import Context
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._server.catalog.tables.ownership import ROUTING
+from waypost._server.features.checks.webhooks import Webhooks
+from waypost._server.features.traffic.rollouts.verdicts import status_of
+from waypost._server.registry.metrics import Metric, metric
+from waypost._server.registry.node import Node
+from waypost._server.runtime.scheduler import ACCOUNT
+from waypost._server.runtime.slots import Slots
+from waypost._server.tenants import SharedLimit
+from waypost.errors import WaypostError
+from waypost.model import Revision, ServiceName
+
+log = logging.getLogger("waypost.server")
+
+RETRY_DELAYS_S: Final = (1, 4, 15)
+"""The delay before each retry. Together they outlast a restart of the receiver."""
+RETAINED_MS: Final = 300_000
+"""How long a notification may wait. That outlasts an election, and older news would mislead."""
+QUEUED_MAX: Final = 2_048
+"""The number of waiting notifications. A tenant can have one for each of 1,024 rollouts."""
+REQUESTS_MAX: Final = 64
+"""The number of concurrent requests. Changes are rare, so only webhooks that hang can reach it."""
+_REVIEW_NS: Final = 1_000_000_000
+"""How often the queues are checked for expiry and for a new coordinator, which is not urgent."""
+
+_Event = Literal["started", "step", "paused", "resumed", "completed", "rolled_back", "aborted"]
+_PHRASES: Final[dict[_Event, str]] = {
+    "started": "has started",
+    "step": "has begun a step",
+    "paused": "was paused",
+    "resumed": "was resumed",
+    "completed": "has completed",
+    "rolled_back": "was rolled back",
+    "aborted": "was aborted",
+}
+_encode: Final = msgspec.msgpack.encode
+_decode_finished: Final = msgspec.msgpack.Decoder(tuple[ServiceName, Revision]).decode
+
+
+class _Notification(NamedTuple):
+    event: _Event
+    rule: RoutingRule
+    rollout: Rollout
+    account: str
+    is_inherited: bool
+    """Whether another coordinator may have sent it."""
+
+
+class _Outbox:
+    """The notifications of one service. It exists until its latest change is too old to send."""
+
+    def __init__(self) -> None:
+        self.queue = deque[_Notification]()
+        self.finished: Revision = 0
+        """The revision up to which some node has delivered or abandoned the notifications."""
+        self.expires_ms = 0
+        self.task: asyncio.Task[None] | None = None
+
+
+class Notifications:
+    """The notifications of one node."""
+
+    def __init__(self, node: Node, webhooks: Webhooks) -> None:
+        self._node, self._webhooks = node, webhooks
+        self._channel = node.peers.channel("rollout-notified", self._exchange_finished)
+        self._latest: dict[ServiceName, Rollout] = {}
+        """The current rollouts that have a webhook."""
+        self._outboxes: dict[ServiceName, _Outbox] = {}
+        self._queued, self._slots = SharedLimit(QUEUED_MAX), Slots(SharedLimit(REQUESTS_MAX))
+        self._results = Counter(delivered=0, failed=0)
+        self._review_ns = 0
+        self._note_changes(node.catalog.routing_rules, is_starting=True)
+        node.observers.on_services_changed.append(self._note_changes)
+        node.on_tick.append(self._review)
+        node.on_stop.append(self._stop)
+
+    def metrics(self) -> list[Metric]:
+        samples = [({"result": result}, float(n)) for result, n in self._results.items()]
+        return [metric("waypost_rollout_notifications_total", samples)]
+
+    @property
+    def _now_ms(self) -> int:
+        return self._node.writes.cluster_ms(self._node.clock())
+
+    @property
+    def _is_sender(self) -> bool:
+        return self._node.is_coordinator and not self._node.is_stopping
+
+    def _note_changes(
+        self, services: Collection[ServiceName], *, is_starting: bool = False
+    ) -> None:
+        catalog = self._node.catalog
+        for service in services:
+            rule, before = catalog.routing_rules.get(service), self._latest.pop(service, None)
+            if rule is None or (rollout := rule.rollout) is None or not rollout.plan.notify_url:
+                continue
+            self._latest[service] = rollout
+            if (event := _event_of(before, rollout)) and not self._is_expired(rollout):
+                account = catalog.owners.owner_of((ROUTING, service))
+                is_inherited = is_starting or not self._is_sender
+                self._add(service, _Notification(event, rule, rollout, account, is_inherited))
+
+    def _is_expired(self, rollout: Rollout) -> bool:
+        return self._now_ms - rollout.since_ms > RETAINED_MS
+
+    def _outbox_of(self, service: ServiceName) -> _Outbox:
+        outbox = self._outboxes.setdefault(service, _Outbox())
+        outbox.expires_ms = self._now_ms + RETAINED_MS
+        return outbox
+
+    def _add(self, service: ServiceName, notification: _Notification) -> None:
+        outbox = self._outbox_of(service)
+        if notification.rule.revision <= outbox.finished:
+            return
+        outbox.queue.append(notification)
+        if not self._queued.take(notification.account):
+            self._queued.add(notification.account)
+            # The latest change matters most, so the oldest one gives way.
+            dropped = self._pop(outbox)
+            if self._is_sender:
+                self._count(service, dropped, "Too many notifications are waiting.")
+        self._start(service, outbox)
+
+    def _pop(self, outbox: _Outbox) -> _Notification:
+        notification = outbox.queue.popleft()
+        self._queued.add(notification.account, -1)
+        return notification
+
+    def _review(self) -> None:
+        if not self._outboxes or self._node.clock() < self._review_ns:
+            return
+        self._review_ns, now_ms = self._node.clock() + _REVIEW_NS, self._now_ms
+        for service, outbox in list(self._outboxes.items()):
+            if outbox.queue:
+                self._start(service, outbox)
+            if outbox.task is None and now_ms > outbox.expires_ms:
+                self._finish(outbox, self._node.revision)
+                del self._outboxes[service]
+
+    def _start(self, service: ServiceName, outbox: _Outbox) -> None:
+        if outbox.task is None and self._is_sender:
+            outbox.task = asyncio.create_task(self._send_all(service, outbox), context=Context())
+
+    def _stop(self) -> None:
+        for outbox in self._outboxes.values():
+            if outbox.task is not None:
+                outbox.task.cancel()
+
+    async def _send_all(self, service: ServiceName, outbox: _Outbox) -> None:
+        try:
+            if outbox.queue and outbox.queue[0].is_inherited:
+                # This node may have been away while another one reported its deliveries.
+                with contextlib.suppress(WaypostError):
+                    for response in await self._channel.call_all(_encode((service, 0))):
+                        self._finish(outbox, _decode_finished(response)[1])
+            while outbox.queue and self._is_sender:
+                notification = outbox.queue[0]
+                if (failure := await self._send(service, outbox, notification)) is not None:
+                    self._count(service, notification, failure)
+                    self._finish(outbox, notification.rule.revision)
+                    self._channel.broadcast(_encode((service, outbox.finished)))
+        finally:
+            outbox.task = None
+
+    async def _send(
+        self, service: ServiceName, outbox: _Outbox, notification: _Notification
+    ) -> str | None:
+        """Return "" after a delivery, the last failure, or None if this node must not send it."""
+        rollout, body = notification.rollout, _body_of(service, notification)
+        ACCOUNT.set(notification.account)
+        failure = ""
+        for delay_s in (0, *RETRY_DELAYS_S):
+            await asyncio.sleep(delay_s)
+            async with self._slots.hold(notification.account):
+                if not (self._is_sender and outbox.queue and outbox.queue[0] is notification):
+                    return None
+                if self._is_expired(rollout):
+                    return failure or "It has waited too long."
+                failure = await self._webhooks.post(rollout.plan.notify_url, rollout.origin, body)
+            if not failure:
+                break
+        return failure
+
+    def _count(self, service: ServiceName, notification: _Notification, failure: str) -> None:
+        self._results["failed" if failure else "delivered"] += 1
+        if failure:
+            phrase = _PHRASES[notification.event]
+            log.warning("Cannot report that the rollout of %s %s. %s", service, phrase, failure)
+
+    def _finish(self, outbox: _Outbox, revision: Revision) -> None:
+        outbox.finished = max(outbox.finished, revision)
+        while outbox.queue and outbox.queue[0].rule.revision <= revision:
+            self._pop(outbox)
+
+    async def _exchange_finished(self, body: bytes) -> bytes:
+        """Take another node's finished revision for a service, and return this node's."""
+        service, revision = _decode_finished(body)
+        self._finish(outbox := self._outbox_of(service), revision)
+        return _encode((service, outbox.finished))
+
+
+def _event_of(before: Rollout | None, rollout: Rollout) -> _Event | None:
+    """Return the change between two values of a rollout, or None if it needs no notification."""
+    if before is not None and before.started_ms != rollout.started_ms:
+        before = None
+    stage = rollout.state, rollout.step, rollout.since_ms
+    if before is not None and (before.state, before.step, before.since_ms) == stage:
+        return None
+    if rollout.state != "running":
+        return rollout.state
+    if before is None:
+        return "started" if rollout.since_ms <= rollout.started_ms else "step"
+    return "resumed" if before.state == "paused" else "step"
+
+
+def _body_of(service: ServiceName, notification: _Notification) -> bytes:
+    event, rule, rollout, _, _ = notification
+    status = status_of(service, rule, rollout.since_ms).anonymous()
+    text = (
+        f"The rollout of {service} {rollout.version} {_PHRASES[event]}. The version has "
+        f"{status.shares.get(rollout.version, 0):g}% of the calls (step {rollout.step + 1} of "
+        f"{len(rollout.plan.steps)})."
+    )
+    text = " ".join(filter(None, (text, status.why, status.warning)))
+    return msgspec.json.encode(
+        {"text": text, "event": event, "revision": rule.revision, "rollout": status}
+    )
