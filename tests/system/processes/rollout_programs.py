@@ -8,7 +8,7 @@ import random
 import sys
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -44,6 +44,7 @@ class Consumer(NamedTuple):
     calls_per_s: int
     zone: str = "a"
     reports: bool = True
+    """If False, the consumer only follows the split, and neither reports nor avoids failures."""
 
 
 class _Replica:
@@ -109,7 +110,10 @@ async def consume(consumer: Consumer) -> None:
 
     async def call() -> None:
         try:
-            async with session.get("http://orders/") as response:
+            url = "http://orders/"
+            if service is not None:
+                url = f"http://{(instance := service.pick()).host}:{instance.port}/"
+            async with session.get(url) as response:
                 responses[await response.text()] += 1
         except (aiohttp.ClientError, TimeoutError) as error:
             responses[type(error).__name__] += 1
@@ -119,9 +123,13 @@ async def consume(consumer: Consumer) -> None:
     session = aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=IN_FLIGHT_MAX),
         headers={"x-caller": consumer.identity, "x-zone": consumer.zone},
-        middlewares=[waypost.aiohttp.balanced()],
+        middlewares=[waypost.aiohttp.balanced()] if consumer.reports else [],
     )
-    async with session, asyncio.TaskGroup() as calls:
+    async with session, AsyncExitStack() as stack, asyncio.TaskGroup() as calls:
+        service = None
+        if not consumer.reports:
+            service = (await stack.enter_async_context(waypost.connect())).service("orders")
+            await service.ready()
         while True:
             began_s = time.monotonic()
             for count in range(1, consumer.calls_per_s + 1):
