@@ -61,7 +61,8 @@ def start_etcd(m: GuideMachines) -> list[str]:
     serve += " --cert-file etcd.pem --key-file etcd.key --trusted-ca-file etcd.pem"
     m.enter_context(Process(serve.split(), log=Path("etcd.log")))
     poll_until(lambda: etcdctl("endpoint health").code == 0, "etcd is healthy")
-    return f"--etcd {ETCD} --etcd-ca etcd.pem --etcd-cert etcd.pem --etcd-key etcd.key".split()
+    files = "--etcd-ca", "etcd.pem", "--etcd-cert", "etcd.pem", "--etcd-key", "etcd.key"
+    return ["--etcd", ETCD, *files]
 
 
 def etcdctl(arguments: str) -> Result:
@@ -166,7 +167,9 @@ class Run:
     def calls(self, *consumers: str) -> Counter[str]:
         """Return the responses that the consumers have had from each version so far."""
         lines = (self.consumers[name].out.split("\n")[:-1] for name in consumers or self.consumers)
-        return sum((Counter(json.loads(line)) for each in lines for line in each), Counter[str]())
+        return sum(
+            (Counter[str](json.loads(line)) for each in lines for line in each), Counter[str]()
+        )
 
     def wait_for_only(self, version: str, consumer: str) -> None:
         """Wait until one version has served all of a consumer's calls of two seconds."""
