@@ -34,6 +34,20 @@ def test_subjects_of_one_rule_have_one_vote_and_can_be_overruled() -> None:
     assert run.outcome() == "completed"
 
 
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_dispute_does_not_hide_the_fault_that_another_tenant_proves(is_restarted: bool) -> None:
+    run = Run(Version(), consumers=[SHOP, ACCUSER], plan=RolloutPlan(steps=(10, 100))).until(40)
+    assert run.rollout.disputed_by == "liar"
+    if is_restarted:
+        run.restart_node()
+
+    run.consumers, run.new = [SHOP, fixed(quick(100), quick(900), "web")], SLOW
+    run.until(100)
+
+    assert (run.rollout.state, run.rollout.decided_by) == ("rolled_back", ("shop", "liar"))
+    assert "is slower" in run.rollout.why
+
+
 def test_fault_that_one_subject_of_the_only_tenant_sees_rolls_back() -> None:
     consumers = [Consumer(f"s{number}@prod", 40) for number in range(5)]
     run = Run(replace(GOOD, fails_for="s0@prod"), consumers=consumers).until(90)

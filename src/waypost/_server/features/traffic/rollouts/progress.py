@@ -116,6 +116,7 @@ class Progress:
             self._began_ms = self._decided_ms
         is_next_step = rule.rollout.step != self.rollout.step
         self._rule, self.rollout, self._waiting, self._needed = rule, rule.rollout, "", 0
+        self._witnesses.follow(rule.rollout)
         if is_next_step:
             self._witnesses.begin_step()
             self._witnesses.count_again()

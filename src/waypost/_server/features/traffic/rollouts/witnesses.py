@@ -79,6 +79,10 @@ class Witnesses:
         self.is_doubtful = False
         """Whether the evidence points to a fault, even if it is not a proof."""
 
+    def follow(self, rollout: Rollout) -> None:
+        """Continue with a later value of the same rollout."""
+        self._rollout = rollout
+
     def hears(self, identity: str) -> bool:
         """Return True if a consumer's reports are used at all."""
         rollout, tenant = self._rollout, tenant_of(identity)
@@ -123,8 +127,7 @@ class Witnesses:
         if interval != before:  # Each provider reports once per interval.
             self._providers.compare(interval, odds_min)
         if interval != before or any(changes):
-            findings = [found for signal in SIGNALS if (found := self._find(signal))]
-            self.finding = min(findings, key=lambda f: f.only_tenant is not None, default=None)
+            self.finding = self._find_any()
             self.is_doubtful = self._doubts()
 
     def begin_step(self) -> None:
@@ -147,6 +150,17 @@ class Witnesses:
                 yield from subjects.values()
 
     # Faults
+
+    def _find_any(self) -> Finding | None:
+        """Return the best proof. Tenants that prove different faults are several witnesses too."""
+        findings = [found for signal in SIGNALS if (found := self._find(signal))]
+        disputed_by = self._rollout.disputed_by
+        findings.sort(key=lambda f: (f.only_tenant is not None, f.only_tenant == disputed_by))
+        if not findings or findings[0].only_tenant is None:
+            return next(iter(findings), None)
+        # A node that has started during a dispute lacks the evidence of the disputing tenant.
+        names = [*(each.witnesses[0] for each in findings), *filter(None, [disputed_by])]
+        return Finding(findings[0].signal, _limited(dict.fromkeys(names)))
 
     def _find(self, signal: Signal) -> Finding | None:
         served = strength(signal, [[self._providers]])
