@@ -48,6 +48,41 @@ def test_dispute_does_not_hide_the_fault_that_another_tenant_proves(is_restarted
     assert "is slower" in run.rollout.why
 
 
+def test_tenant_that_sustains_a_doubt_is_named_and_can_be_overruled() -> None:
+    run = Run(Version(), consumers=[SHOP, ACCUSER], plan=SHORT).until(5)
+    run.consumers = [SHOP, fixed(quick(1), quick(1), "liar")]
+
+    assert "may be worse" in run.until(200).status.waiting
+    assert (run.until(330).rollout.state, run.rollout.disputed_by) == ("paused", "liar")
+    run.resume()
+    assert run.outcome() == "completed"
+
+
+ONLY_NEW = Consumer("keyed", invents={NEW: Counts(50, 50)})
+
+
+def test_failing_tenant_without_old_calls_prevents_the_promotion() -> None:
+    run = Run(Version(), consumers=[SHOP, ONLY_NEW], plan=SHORT)
+
+    assert (run.outcome(), run.rollout.step, run.rollout.disputed_by) == ("paused", 0, "keyed")
+
+
+def test_short_outage_of_a_tenant_without_old_calls_only_delays_the_rollout() -> None:
+    run = Run(Version(), consumers=[SHOP, ONLY_NEW], plan=SHORT).until(60)
+
+    run.consumers = [SHOP, replace(ONLY_NEW, invents={NEW: quick(50)})]
+
+    assert run.outcome() == "completed"
+
+
+@pytest.mark.parametrize(("tenant", "name"), [(ACCUSER, "liar"), (ONLY_NEW, "keyed")])
+def test_missed_deadline_names_the_tenant_that_caused_it(tenant: Consumer, name: str) -> None:
+    plan = RolloutPlan(steps=(50, 100), hold_ms=20_000, deadline_ms=90_000)
+    run = Run(Version(), consumers=[SHOP, tenant], plan=plan).until(100)
+
+    assert (run.rollout.state, run.rollout.decided_by) == ("rolled_back", (name,))
+
+
 def test_fault_that_one_subject_of_the_only_tenant_sees_rolls_back() -> None:
     consumers = [Consumer(f"s{number}@prod", 40) for number in range(5)]
     run = Run(replace(GOOD, fails_for="s0@prod"), consumers=consumers).until(90)

@@ -46,6 +46,10 @@ _PATHS_MAX: Final = 16
 """The number of paths that are compared separately, which covers four zones at both ends."""
 _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
+BROKEN_SHARE: Final = 0.5
+"""The share of failed calls from which a version is worse than even an overloaded old version."""
+_UNCOMPARED_ERRORS_MIN: Final = 10
+"""The number of errors that matter even without old calls. Fewer can be one reset connection."""
 
 Signal = Literal[
     "errors", "overdue", "no_route", "client_errors", "latency", "tail", "wide_tail", "cold"
@@ -109,8 +113,8 @@ class Comparison:
         self._paths: dict[Path, _Timings] = {}
         self._skew = 1.0
         """The factor by which the pending calls may understate the new version's current share."""
-        self.compared_in = 0
-        """The latest report interval in which calls were compared."""
+        self.compared_in = self.called_in = 0
+        """The latest report intervals in which calls were compared, and the new version had one."""
         self.calls = self.good = self.reported = 0
         """The calls to either version, and the good calls and all calls to the new one."""
         self.good_in_step = self.old_in_step = 0
@@ -120,11 +124,12 @@ class Comparison:
         self.near = self.distant = self.warm = 0
         """The timed calls on a path with old calls, on any other path, and to warm instances."""
 
-    def add(self, samples: Iterable[Sample]) -> None:
+    def add(self, samples: Iterable[Sample], interval: int) -> None:
         """Add the calls of one report."""
         for is_new, path, warmth, counts in samples:
             self.calls += counts.requests
             if is_new:
+                self.called_in = interval
                 self.reported += counts.requests
                 self.good += counts.requests - counts.errors
                 self.served_in_step += counts.requests - counts.errors
@@ -134,6 +139,16 @@ class Comparison:
             elif timings := self._timings(path, is_new):
                 pending = timings.warm if warmth == "warm" else timings.cold
                 (pending if is_new else timings.old).add(counts)
+
+    @property
+    def has_uncompared_errors(self) -> bool:
+        """Whether most new calls fail, and no old calls show whether the new version is the cause.
+
+        For example, affinity can send all calls of a consumer to the new version.
+        """
+        new, usual = self._new, self._usual
+        rate_min = max(BROKEN_SHARE, ERROR_FACTOR * usual.errors / max(usual.requests, 1))
+        return new.errors >= max(_UNCOMPARED_ERRORS_MIN, rate_min * new.requests)
 
     def _timings(self, path: Path, is_new: bool) -> _Timings | None:
         if path not in self._paths and len(self._paths) >= _PATHS_MAX:

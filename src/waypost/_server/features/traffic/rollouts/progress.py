@@ -17,6 +17,7 @@ from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.rollouts import verdicts
+from waypost._server.features.traffic.rollouts.comparison import BROKEN_SHARE
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler, count_of
 from waypost._server.features.traffic.rollouts.observation import COVERED_MS_MAX, Observation
 from waypost._server.features.traffic.rollouts.transitions import (
@@ -43,14 +44,17 @@ At a lower rate, a bad version would stay for minutes before they could see the 
 """
 DISPUTE_MS_MAX: Final = 30_000
 """How long a tenant's calls may keep failing while other callers are asked for their evidence."""
+DOUBT_MS_MAX: Final = 300_000
+"""How long one tenant's doubt may delay a rollout before it counts as a dispute.
+
+Bad luck is outweighed sooner. Without a limit, a tenant could force a rollback at the deadline.
+"""
 RESTARTS_MAX: Final = 3
 """The restarts that fail a version. One or two can be the fault of a machine."""
 RESTARTED_SHARE_MAX: Final = 0.25
 """The same as a share of the instances, because a large fleet always has some restarts."""
 CHECK_FAILURES_MAX: Final = 3
 """The consecutive failures of the external check that fail a version. One can be a timeout."""
-BROKEN_SHARE: Final = 0.5
-"""The share of failed calls from which a version is worse than an overloaded old version."""
 _HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000)
 """The time after which every active consumer has reported, even if a report was delayed."""
 _TICK_MS_MAX: Final = 3_000
@@ -97,7 +101,9 @@ class Progress:
         """The time since the new version last had a usable instance."""
         self._accused_ms: int | None = None
         """The time at which one tenant proved a fault that no other witness has confirmed."""
-        self._has_strangers = False
+        self._doubted_ms = 0
+        """The time for which exactly one witness has doubted the new version."""
+        self._has_unbelieved = False
         """Whether a consumer has reported that is not heard, or is not credible."""
         self._check_failures, self._check_failure = 0, ""
         self._is_checked = False
@@ -137,7 +143,7 @@ class Progress:
         is_provider = source == "provider"
         is_heard = is_provider or witnesses.hears(identity)
         is_believed = is_provider or (is_heard and witnesses.is_credible(identity))
-        self._has_strangers |= not is_believed
+        self._has_unbelieved |= not is_believed
         if not is_heard:
             return
         samples = self._sampler.samples(rows, self._fleet, now_ms, is_provider=is_provider)
@@ -165,11 +171,10 @@ class Progress:
         object for as long as they do not change.
         """
         self._observe(now_ms, fleet)
-        rule, rollout, finding = self._rule, self.rollout, self._witnesses.finding
-        accuser = None if finding is None else finding.only_tenant
+        rule, rollout = self._rule, self.rollout
         if failure := self._fault(now_ms) or self._timeout(now_ms):
             return self._failed(failure, now_ms)
-        if accuser and not rollout.disputed_by and self._is_contradicted(accuser, now_ms):
+        if not rollout.disputed_by and (accuser := self._contradicted_tenant(now_ms)):
             witnesses = accuser, *self._witnesses.in_favor(without=accuser)
             return in_state(rule, "paused", verdicts.DISPUTED, now_ms, witnesses, accuser)
         if rollout.state != "running":
@@ -227,6 +232,8 @@ class Progress:
             self._accused_ms = None
         elif self._accused_ms is None:
             self._accused_ms = now_ms
+        has_one_doubter = len(self._witnesses.doubters) == 1
+        self._doubted_ms = self._doubted_ms + elapsed_ms if has_one_doubter else 0
 
     def _excess_restarts(self) -> float:
         """Return the restarts that the old version's do not explain, relative to their limit."""
@@ -246,7 +253,7 @@ class Progress:
             return verdicts.one_sided("the old version")
         if rollout.plan.witnesses:
             return verdicts.UNWITNESSED
-        return verdicts.UNCONFIRMED if self._has_strangers else verdicts.UNREPORTED
+        return verdicts.UNCONFIRMED if self._has_unbelieved else verdicts.UNREPORTED
 
     def _coverage(self) -> str:
         return verdicts.coverage(self.rollout.plan, self._witnesses.comparisons, self._new.merged())
@@ -290,7 +297,9 @@ class Progress:
         if now_ms >= rollout.ends_ms:
             last = self._waiting or ("It was paused." if rollout.state == "paused" else "")
             allowed = format_duration(rollout.plan.allowed_ms * 10**6)
-            return _Failure(f"The rollout missed its deadline of {allowed}. {last}".strip())
+            why = f"The rollout missed its deadline of {allowed}. {last}".strip()
+            names = (rollout.disputed_by,) if rollout.disputed_by else self._witnesses.doubters
+            return _Failure(why, names)
         return None
 
     def _failed(self, failure: _Failure, now_ms: int) -> RoutingRule | None:
@@ -311,10 +320,19 @@ class Progress:
         calls_per_s = calls / (now_ms - self._began_ms) * 1000
         return calls_per_s * self.share / 100 < WITNESS_CALLS_PER_S
 
-    def _is_contradicted(self, tenant: str, now_ms: int) -> bool:
-        good, _ = self._witnesses.contradicting(tenant)
-        is_late = now_ms - (self._accused_ms or now_ms) >= DISPUTE_MS_MAX
-        return is_late or (good >= CALLS_MIN and not self._witnesses.others_doubt(tenant))
+    def _contradicted_tenant(self, now_ms: int) -> str:
+        """Return the only tenant that reports a fault, once the others have failed to see it."""
+        witnesses = self._witnesses
+        if witnesses.finding is not None and (tenant := witnesses.finding.only_tenant):
+            good, _ = witnesses.contradicting(tenant)
+            is_late = now_ms - (self._accused_ms or now_ms) >= DISPUTE_MS_MAX
+            if is_late or (good >= CALLS_MIN and not witnesses.others_doubt(tenant)):
+                return tenant
+        elif self._doubted_ms >= DOUBT_MS_MAX and (tenant := witnesses.doubters[0]) != PROVIDERS:
+            good, _ = witnesses.contradicting(tenant)
+            if good >= CALLS_MIN:
+                return tenant
+        return ""
 
     # Waiting
 
@@ -349,7 +367,7 @@ class Progress:
             return ""
         if lack := self._lack_of_calls():
             return lack
-        if witnesses.is_doubtful:
+        if witnesses.doubters:
             return f"Version {version} may be worse. Waiting for more calls."
         steps_left = len(plan.steps) - rollout.step - 1
         # Small steps would take long to warm an instance up, and the last has few old calls.

@@ -76,8 +76,8 @@ class Witnesses:
         """The calls that the new version should have served before its providers first report."""
         self._has_served = False
         self.finding: Finding | None = None
-        self.is_doubtful = False
-        """Whether the evidence points to a fault, even if it is not a proof."""
+        self.doubters: tuple[str, ...] = ()
+        """The witnesses whose evidence points to a fault, even if it is not a proof."""
 
     def follow(self, rollout: Rollout) -> None:
         """Continue with a later value of the same rollout."""
@@ -106,11 +106,11 @@ class Witnesses:
             subjects[name] = Comparison(self._rollout.plan, intervals_min=2)
             if name != _OTHERS and self.is_credible(identity):
                 self._credible.add(subjects[name])
-        subjects[name].add(samples)
+        subjects[name].add(samples, self._interval)
 
     def add_served(self, samples: Sequence[Sample], share: float) -> None:
         """Add a provider's report. ``share`` is the new version's, in percent."""
-        self._providers.add(samples)
+        self._providers.add(samples, self._interval)
         for each in samples:
             self._has_served |= each.is_new
             self._unserved += each.counts.requests * share / (100 - share)
@@ -128,7 +128,7 @@ class Witnesses:
             self._providers.compare(interval, odds_min)
         if interval != before or any(changes):
             self.finding = self._find_any()
-            self.is_doubtful = self._doubts()
+            self.doubters = _limited(dict.fromkeys(self._doubters()))
 
     def begin_step(self) -> None:
         """Let the calls of the next step weigh more than those of the earlier ones."""
@@ -179,19 +179,24 @@ class Witnesses:
             witnesses = ranked[:2] + [name for name in ranked[2:] if own[name] > 0]
         return Finding(signal, _limited(witnesses + [PROVIDERS] * (served >= SUPPORT)))
 
-    def _doubts(self) -> bool:
+    def _doubters(self) -> Iterator[str]:
         since = self._interval - _DOUBT_INTERVALS
-        tenants = [
-            recent
-            for subjects in self._tenants.values()
+        for name, subjects in ({PROVIDERS: {"": self._providers}} | self._tenants).items():
+            if any(c.called_in >= since and c.has_uncompared_errors for c in subjects.values()):
+                yield name
+        tenants = {
+            name: recent
+            for name, subjects in self._tenants.items()
             if (recent := [each for each in subjects.values() if each.compared_in >= since])
-        ]
-        return any(
-            max(strength(signal, tenants), strength(signal, [[self._providers]])) >= SUPPORT
+        }
+        for signal in SIGNALS:
+            if strength(signal, [[self._providers]]) >= SUPPORT:
+                yield PROVIDERS
+            own = {name: _own_strength(signal, subjects) for name, subjects in tenants.items()}
             # Among many tenants, one always has some bad luck.
-            or any(_own_strength(signal, each) >= SUPPORT + log(len(tenants)) for each in tenants)
-            for signal in SIGNALS
-        )
+            yield from (name for name in own if own[name] >= SUPPORT + log(len(own)))
+            if strength(signal, list(tenants.values())) >= SUPPORT:
+                yield from [name for name in own if own[name] > 0] or own
 
     def others_doubt(self, tenant: str) -> bool:
         """Return True if the other witnesses lean toward the fault that a tenant has proved."""
