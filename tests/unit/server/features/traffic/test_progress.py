@@ -263,3 +263,10 @@ def test_verdict_lists_what_was_not_seen(
 
     assert run.outcome() == "completed"
     assert run.rollout.why.endswith(unseen)
+
+
+def test_verdict_does_not_claim_the_view_of_providers_without_a_comparison() -> None:
+    run = Run(HOOKED, Version(), [Consumer(source="grpc")], SHORT)
+
+    assert run.outcome() == "completed"
+    assert run.rollout.why.endswith("Not seen: client errors, latency, callers that do not report.")

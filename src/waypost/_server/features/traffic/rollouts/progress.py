@@ -256,7 +256,7 @@ class Progress:
         return verdicts.UNCONFIRMED if self._has_unbelieved else verdicts.UNREPORTED
 
     def _coverage(self) -> str:
-        return verdicts.coverage(self.rollout.plan, self._witnesses.comparisons, self._new.merged())
+        return verdicts.coverage(self.rollout.plan, self._witnesses, self._new.merged())
 
     # Failures
 

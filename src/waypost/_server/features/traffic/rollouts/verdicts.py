@@ -1,6 +1,5 @@
 """Describe the state and the decisions of a rollout to people."""
 
-from collections.abc import Sequence
 from math import ceil
 from typing import Final
 
@@ -11,12 +10,9 @@ from waypost._protocol.rollouts import RolloutStatus, VersionFigures
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.statuses import UNKNOWN
 from waypost._protocol.traffic import OVERDUE_S, upper_bound_s
-from waypost._server.features.traffic.rollouts.comparison import (
-    NO_ROUTE_STATUSES,
-    Comparison,
-    Signal,
-)
+from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES, Signal
 from waypost._server.features.traffic.rollouts.transitions import final_shares
+from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
 
 UNREPORTED: Final = (
@@ -86,9 +82,11 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
     return f"Version {version} {why}{sources}"
 
 
-def coverage(plan: RolloutPlan, comparisons: Sequence[Comparison], seen: Sums) -> str:
+def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     """List the figures that were compared, and those that could not be seen."""
-    sources = set(seen.sources)
+    sources, comparisons = set(seen.sources), witnesses.comparisons
+    if not witnesses.has_compared_providers:
+        sources.discard("provider")
     near, distant = sum(c.near for c in comparisons), sum(c.distant for c in comparisons)
     compared, unseen = ["errors"], list[str]()
     # Load reports have neither statuses nor durations.

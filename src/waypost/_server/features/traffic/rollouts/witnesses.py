@@ -144,6 +144,11 @@ class Witnesses:
     def comparisons(self) -> list[Comparison]:
         return [self._providers, *self._consumers()]
 
+    @property
+    def has_compared_providers(self) -> bool:
+        """Whether the providers of both versions have reported."""
+        return self._providers.compared_in > 0
+
     def _consumers(self, *, without: str | None = None) -> Iterator[Comparison]:
         for tenant, subjects in self._tenants.items():
             if tenant != without:
