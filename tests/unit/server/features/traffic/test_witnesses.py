@@ -53,7 +53,7 @@ def test_tenant_that_sustains_a_doubt_is_named_and_can_be_overruled() -> None:
     run.consumers = [SHOP, fixed(quick(1), quick(1), "liar")]
 
     assert "may be worse" in run.until(200).status.waiting
-    assert (run.until(330).rollout.state, run.rollout.disputed_by) == ("paused", "liar")
+    assert (run.until(350).rollout.state, run.rollout.disputed_by) == ("paused", "liar")
     run.resume()
     assert run.outcome() == "completed"
 

@@ -102,7 +102,7 @@ class Progress:
         self._accused_ms: int | None = None
         """The time at which one tenant proved a fault that no other witness has confirmed."""
         self._doubted_ms = 0
-        """The time for which exactly one witness has doubted the new version."""
+        """The time for which the doubt of exactly one witness has delayed the next step."""
         self._has_unbelieved = False
         """Whether a consumer has reported that is not heard, or is not credible."""
         self._check_failures, self._check_failure = 0, ""
@@ -232,8 +232,9 @@ class Progress:
             self._accused_ms = None
         elif self._accused_ms is None:
             self._accused_ms = now_ms
-        has_one_doubter = len(self._witnesses.doubters) == 1
-        self._doubted_ms = self._doubted_ms + elapsed_ms if has_one_doubter else 0
+        is_due = self._observation.held_ms >= rollout.plan.hold_ms
+        is_delayed = is_due and len(self._witnesses.doubters) == 1
+        self._doubted_ms = self._doubted_ms + elapsed_ms if is_delayed else 0
 
     def _excess_restarts(self) -> float:
         """Return the restarts that the old version's do not explain, relative to their limit."""
