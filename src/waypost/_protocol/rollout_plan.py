@@ -24,7 +24,8 @@ RolloutFailureAction = Literal["rollback", "pause"]
 """The reaction to a rollout that fails."""
 
 _Duration = Annotated[int, Meta(ge=0, le=DURATION_MS_MAX)]
-_Share = Annotated[float, Meta(gt=0, le=100)]
+# A smaller step would need over 500,000 calls, and its odds could round to zero.
+_Share = Annotated[float, Meta(ge=0.01, le=100)]
 _Steps = Annotated[tuple[_Share, ...], Meta(min_length=1, max_length=RULE_ITEMS_MAX)]
 _Url = Annotated[str, Meta(max_length=STRING_CHARS_MAX)]
 _Tenant = Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX)]
@@ -95,7 +96,7 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _RANGES: Final = {
-    "steps": f"The steps must be a list of 1 to {RULE_ITEMS_MAX} percentages above 0, up to 100.",
+    "steps": f"The steps must be a list of 1 to {RULE_ITEMS_MAX} percentages from 0.01 to 100.",
     "hold_ms": "The hold must be from 0 s to 30 days.",
     "instances": "The number of instances must be an integer of at most 1,000,000.",
     "max_error_increase": "The error increase must be above 0 and at most 100 percentage points.",

@@ -15,13 +15,14 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce
 from waypost._protocol.commands import Deregister
 from waypost._protocol.identities import Grants
+from waypost._protocol.rollout_plan import RolloutPlan, validate_plan
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.traffic.rollouts.controller import DECIDE_NS
 from waypost._server.features.traffic.rollouts.verdicts import UNCONFIRMED, UNREPORTED
-from waypost.errors import Rejected
+from waypost.errors import Invalid, Rejected
 from waypost.testing._controller import FakeClock
 
 ROLLOUT, SPLIT = "/api/v1/rollouts/web", "/api/v1/splits/web"
@@ -124,6 +125,11 @@ async def test_node_without_traffic_reports_starts_no_rollout() -> None:
 
         with pytest.raises(Rejected, match="--no-traffic"):
             await server.features.rollouts.handle(RolloutRequest("web", "start", "2"))
+
+
+def test_step_whose_odds_round_to_zero_is_refused() -> None:
+    with pytest.raises(Invalid, match=r"from 0\.01 to 100"):
+        validate_plan(RolloutPlan(steps=(5e-324, 100)))
 
 
 async def test_first_rollout_needs_no_split_and_holds_its_last_step() -> None:
@@ -285,6 +291,16 @@ async def test_abort_returns_the_calls_as_a_shrunken_old_version_grows() -> None
         await web.remove("1", 2, 3, 4)
         await web.run(1)
         assert web.shares == {"1": 100, "2": 0}
+
+
+async def test_failed_version_with_a_share_does_not_become_a_baseline() -> None:
+    async with called_service(old=3, new=3) as web:
+        await web.start(steps=[90, 100])
+        await web.remove("1", 2, 3)
+        await web.act("abort")
+
+        with pytest.raises(Rejected, match="Version 2 has failed, but still has a share"):
+            await web.server.features.rollouts.handle(RolloutRequest("web", "start", "3"))
 
 
 async def test_shares_are_dropped_once_a_later_version_replaces_the_instances() -> None:

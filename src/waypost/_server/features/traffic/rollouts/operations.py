@@ -22,6 +22,7 @@ from waypost._server.features.traffic.rollouts.transitions import (
     at_step,
     in_state,
     instances_needed,
+    is_returning,
     with_share,
     within_capacity,
 )
@@ -163,6 +164,12 @@ class RolloutOperations:
                 )
             if before.is_active or (before.version == version and rule.shares.get(version) == 100):
                 return rule
+            if is_returning(rule):
+                # The failed version would become a baseline, to which a rollback returns calls.
+                raise Rejected(
+                    f"Version {before.version} has failed, but still has a share because the old "
+                    "version has shrunk. Start more old instances, or set a split."
+                )
         baseline, now_ms = _baseline(request, rule, fleet), self._controller.now_ms
         rollout = Rollout(
             version,
