@@ -63,7 +63,7 @@ class Rollout(msgspec.Struct, frozen=True):
     decided_by: tuple[str, ...] = ()
     """The witnesses whose reports have led to the current step or state."""
     is_adjusted: bool = False
-    """Whether the registry has changed the shares since the rollout ended."""
+    """Whether the registry has changed the shares or the warning since the rollout ended."""
     origin: str = ""
     """The host that started the rollout, which limits the addresses of its webhooks."""
 
@@ -200,6 +200,8 @@ def rollout_text(rule: RoutingRule | Split) -> str:
     if event == "waiting":
         return f"{name}, waiting for healthy instances before {step}"
     if event == "returning":
+        if not rollout.warning:
+            return f"{name}, {state} earlier, and the old version has all calls and instances again"
         calls = "more" if rule.shares.get(rollout.version) else "all"
         return f"{name}, {state} earlier, has now returned {calls} calls to the old version"
     if event == "cleanup":

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._server.features.traffic.rollouts.fleet import count_of
 from waypost._server.features.traffic.rollouts.transitions import is_returning, within_capacity
 
@@ -40,23 +40,32 @@ class Cleanup:
             adjusted = replace(rule, rollout=replace(rollout, is_adjusted=True))
             returned = within_capacity(adjusted, share, usable)
             return returned if returned.shares[rollout.version] < share else None
+        if rollout.warning and count_of(rollout.baseline, usable) >= rollout.old_instances:
+            return _adjusted(rule, rule.shares)
         retired = {version: 0.0 for version, share in rule.shares.items() if not share}
         shared = count_of(rule.shares.keys() - retired, usable)
         unlisted = count_of(usable.keys() - rule.shares.keys(), usable)
         self._peak = max(self._peak, shared) if unlisted else shared
-        is_shrinking = shared < self._peak or not shared
+        # The instances may have left before the others appeared, or before this node watched them.
+        is_remnant = 2 * shared <= min(unlisted, _full_size(rollout))
+        is_shrinking = shared < self._peak or is_remnant
         if unlisted and shared <= unlisted and is_shrinking and retired != rule.shares:
-            return _with_only(rule, retired)
+            return _adjusted(rule, retired)
         failed = {} if rollout.state == "completed" else {rollout.version: 0.0}
         if shared or unlisted or not count_of(retired.keys() - failed, usable):
             self._reverted_ms = None
         elif self._reverted_ms is None:
             self._reverted_ms = now_ms
         elif now_ms - self._reverted_ms >= REVERTED_MS:
-            return _with_only(rule, failed)
+            return _adjusted(rule, failed)
         return None
 
 
-def _with_only(rule: RoutingRule, shares: dict[str, float]) -> RoutingRule:
+def _full_size(rollout: Rollout) -> int:
+    """Return the number of instances that served all calls when the rollout ended."""
+    return (rollout.state == "completed" and rollout.plan.instances) or rollout.old_instances
+
+
+def _adjusted(rule: RoutingRule, shares: dict[str, float]) -> RoutingRule:
     assert rule.rollout is not None
     return replace(rule, shares=shares, rollout=replace(rule.rollout, warning="", is_adjusted=True))
