@@ -368,7 +368,7 @@ def _row(current: RolloutStatus) -> "list[str | Text]":
         current.service,
         current.version,
         styled(_state_text(current), _COLORS.get(current.state, "red")),
-        f"{current.step + 1} of {len(current.steps)}" if _has_begun(current) else "not begun",
+        f"{current.step + 1} of {len(current.steps)}" if current.has_begun else "not begun",
         f"{current.shares.get(current.version, 0):g}%",
         output.time_text(current.started_ms),
         # The first sentence states the problem, and 'waypost rollout status' shows the rest.
@@ -387,7 +387,7 @@ def _render(current: RolloutStatus) -> "RenderableType":
     facts.add_row("Steps", _steps_text(current, color))
     shares = ", ".join(f"{name or '(none)'} {share:g}%" for name, share in current.shares.items())
     facts.add_row("Split", styled(shares, ""))
-    if current.state == "running" and current.hold_left_ms and _has_begun(current):
+    if current.state == "running" and current.hold_left_ms and current.has_begun:
         left = min(_BAR_CELLS, round(_BAR_CELLS * current.hold_left_ms / current.hold_ms))
         bar = Text().append("━" * (_BAR_CELLS - left), color).append("─" * left, "dim")
         facts.add_row("Hold", bar.append(f" {_time_text(current.hold_left_ms)} left"))
@@ -398,7 +398,7 @@ def _render(current: RolloutStatus) -> "RenderableType":
     if current.decided_by:
         facts.add_row("Decided by", styled(", ".join(current.decided_by), ""))
     lines: list[RenderableType] = [title.append(_state_text(current), color), facts]
-    if current.new is not None and current.old is not None and _has_begun(current):
+    if current.new is not None and current.old is not None and current.has_begun:
         headings = "THIS STEP", "CALLS", "ERRORS", "P50", "P90", "SOURCES"
         table = Table(*headings, box=None, pad_edge=False)
         table.add_row(styled(current.version, ""), *_cells(current.new))
@@ -415,16 +415,11 @@ def _steps_text(current: RolloutStatus, color: str) -> "Text":
         text = f"{step:g}%"
         if (held := current.share_at(at)) != step and current.state != "completed":
             text += f" (held at {held:g}%)"
-        is_current = at == current.step and _has_begun(current)
+        is_current = at == current.step and current.has_begun
         texts.append(styled(f"[{text}]", color) if is_current else styled(text, "dim"))
-    if not _has_begun(current):
+    if not current.has_begun:
         texts.insert(0, styled("[not begun]", color))
     return styled(" > ", "").join(texts)
-
-
-def _has_begun(current: RolloutStatus) -> bool:
-    """Return False while the first step waits for its instances."""
-    return not current.is_active or bool(current.shares.get(current.version))
 
 
 def _time_text(left_ms: int) -> str:

@@ -58,7 +58,8 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
             the figures that were compared, and those that could not be seen.
         waiting: The reason why a running rollout cannot take its next step, or "".
         warning: A problem that needs an operator's attention, and its fix, or "".
-        step: The index of the current or last step. The version has no share until step 0 begins.
+        step: The index of the current or last step.
+        has_begun: False if step 0 has not begun, because the version lacks instances.
         shares: The current percentage of each version.
         started_ms: The cluster time at which the rollout started, in milliseconds.
         hold_left_ms: The rest of the hold time in the current step.
@@ -77,6 +78,7 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
     waiting: str = ""
     warning: str = ""
     step: int
+    has_begun: bool = True
     shares: dict[str, float]
     started_ms: int
     hold_left_ms: int

@@ -39,7 +39,9 @@ class Rollout(msgspec.Struct, frozen=True):
     plan: RolloutPlan = RolloutPlan()
     """The steps and the limits."""
     step: int = 0
-    """The index of the current or last step. The version has no share until step 0 begins."""
+    """The index of the current or last step."""
+    has_begun: bool = True
+    """False if step 0 has not begun, because the version lacks instances. It then has no share."""
     state: RolloutState = "running"
     """Whether the rollout is running, is paused, or how it has ended."""
     why: str = ""
@@ -186,8 +188,13 @@ def event_of(rule: RoutingRule | Split) -> SplitEvent:
         return "split"
     if rollout.is_adjusted:
         return "returning" if any(rule.shares.values()) else "cleanup"
-    is_waiting = rollout.state == "running" and not rule.shares.get(rollout.version)
-    return "waiting" if is_waiting else rollout.state
+    return "waiting" if rollout.state == "running" and not rollout.has_begun else rollout.state
+
+
+def step_text(rollout: Rollout) -> str:
+    """Return a rollout's position among its steps, such as "at step 2 of 4"."""
+    position = "at" if rollout.has_begun else "before"
+    return f"{position} step {rollout.step + 1} of {len(rollout.plan.steps)}"
 
 
 def rollout_text(rule: RoutingRule | Split) -> str:
@@ -195,10 +202,9 @@ def rollout_text(rule: RoutingRule | Split) -> str:
     if (rollout := rule.rollout) is None:
         return ""
     name, state = f"rollout of {rollout.version}", rollout.state.replace("_", " ")
-    plan, event = rollout.plan, event_of(rule)
-    step = f"step {rollout.step + 1} of {len(plan.steps)}"
+    plan, event, step = rollout.plan, event_of(rule), step_text(rollout)
     if event == "waiting":
-        return f"{name}, waiting for healthy instances before {step}"
+        return f"{name}, waiting for healthy instances {step}"
     if event == "returning":
         if not rollout.warning:
             return f"{name}, {state} earlier, and the old version has all calls and instances again"
@@ -208,7 +214,7 @@ def rollout_text(rule: RoutingRule | Split) -> str:
         return f"{name}, whose shares were removed because other versions have taken over"
     if event == "running" and plan.steps[rollout.step] == 100:
         step += f", which is held at {plan.share_at(rollout.step):g}% before 100%"
-    return f"{name}, {state} at {step}" + (f": {rollout.why}" if rollout.why else "")
+    return f"{name}, {state} {step}" + (f": {rollout.why}" if rollout.why else "")
 
 
 def witnesses_of(rule: RoutingRule | Split) -> dict[str, tuple[str, ...]]:

@@ -143,6 +143,7 @@ def test_start_says_how_many_instances_are_needed(cli: Cli, server: str, name: s
     assert (started.json["instances_needed"], started.json["shares"]["3"]) == (2, 0)
     assert "needs 2 healthy instances" in started.err
     assert "[not begun] > 50% > 100% (held at 95%)" in shown
+    assert "[not begun] > 50%" in cli.show("rollout", "abort", name, server=server).out
 
 
 def test_list_begins_with_the_active_rollouts(

@@ -223,7 +223,7 @@ GROUPS: Final = {
         Definition(
             "waypost_rollout_step",
             "gauge",
-            "The current or last step, counted from 1.",
+            "The current or last step, counted from 1, or 0 if the first step has not begun.",
             ("service", "version"),
         ),
         Definition(

@@ -42,7 +42,7 @@ def _problem_of(rule: RoutingRule, now_ms: int) -> str:
         return ""
     plan, age_ms = rollout.plan, now_ms - rollout.since_ms
     if rollout.state == "running":
-        planned_ms = plan.hold_ms + plan.warm_up_ms if rule.shares.get(rollout.version) else 0
+        planned_ms = plan.hold_ms + plan.warm_up_ms if rollout.has_begun else 0
         is_stuck = age_ms - planned_ms > min(STUCK_MS, STUCK_SHARE * plan.allowed_ms)
         return "RolloutStuck" if is_stuck else ""
     if rollout.state == "rolled_back" and (age_ms < RECENT_MS or is_returning(rule)):
@@ -99,7 +99,7 @@ async def rollout_metrics(node: Node, controller: RolloutController, shows: Show
             (labels | {"state": state}, float(state == status.state)) for state in _STATES
         )
         values = (
-            status.step + 1,
+            status.step + 1 if status.has_begun else 0,
             status.shares.get(status.version, 0) / 100,
             bool(status.waiting),
             _problem_of(current, now_ms) == "RolloutStuck",

@@ -37,7 +37,7 @@ ROLLOUT = Rollout("2", {"1": 100}, PLAN, old_instances=6, ends_ms=2**50, callers
 
 
 def started(rollout: Rollout = ROLLOUT) -> RoutingRule:
-    return with_share(RoutingRule({}), rollout, 0)
+    return with_share(RoutingRule({}), replace(rollout, has_begun=False), 0)
 
 
 async def test_history_describes_each_kind_of_change() -> None:

@@ -183,6 +183,9 @@ async def test_version_without_an_instance_is_rolled_back_within_a_minute() -> N
         await web.run(10, shop=GOOD)
         ended = await web.status()
         assert (ended.state, "no healthy instance" in ended.why) == ("rolled_back", True)
+        assert not ended.has_begun
+        history = await web.server.request("/api/v1/history?service=web")
+        assert "rolled back before step 1 of 2" in history.text
 
 
 # Evidence

@@ -139,7 +139,7 @@ function splitNote(split) {
   const share = shares[version];
   if ((state === "completed" && share === 100) || !Object.values(shares).some(Boolean)) return null;
   return [
-    badge(isWaiting({ ...rollout, shares }) ? "waiting" : state),
+    badge(isWaiting(rollout) ? "waiting" : state),
     h("span.soft", `${t("rollout of", "发布")} ${version}${share ? t(` at ${share}%`, `，${share}%`) : ""} `),
   ];
 }

@@ -177,11 +177,11 @@ export async function rolloutCard({ service, shares, rollout }) {
   // After the end, the status adds only the witnesses.
   const live =
     (isActive(rollout) || may.operate(service)) && (await get(`rollouts/${inPath(service)}`, {}, 1500).catch(unavailable));
-  const status = { shares, ...rollout.plan, ...rollout, ...live };
+  const status = { ...rollout.plan, ...rollout, ...live };
   const { version, state, why, waiting, warning, hold_left_ms, deadline_left_ms } = status;
   const [hold, left] = [hold_left_ms, deadline_left_ms].map((ms) => durationText(ms / 1000));
   const notes = [
-    hold_left_ms > 0 && !isWaiting(status) && t(`${hold} left in this step`, `本步骤剩余 ${hold}`),
+    hold_left_ms > 0 && status.has_begun && t(`${hold} left in this step`, `本步骤剩余 ${hold}`),
     deadline_left_ms > 0 && t(`Deadline in ${left}`, `距期限还有 ${left}`),
     isActive(status) && status.on_failure === "pause" && t("A failure only pauses the rollout", "失败时只暂停"),
     ...witnessTexts(status),
@@ -200,19 +200,19 @@ export async function rolloutCard({ service, shares, rollout }) {
     why && h(`p.verdict.${state}`, why),
     waiting && waiting !== warning && h("p.verdict.soft", waiting),
     warning && h("p.verdict.warn", warning),
-    status.new && !isWaiting(status) && comparison(status),
+    status.new && status.has_begun && comparison(status),
     h("small", notes.filter(Boolean).join(" · ")),
   );
 }
 
-/** Returns true for a rollout whose first step has not begun, because the version lacks instances. */
-export const isWaiting = ({ state, version, shares }) => state === "running" && !shares[version];
+/** Returns true for a running rollout whose first step has not begun, because the version lacks instances. */
+export const isWaiting = ({ state, has_begun }) => state === "running" && !has_begun;
 
 function step(status, share, at) {
-  const { state, steps, step: current, hold_ms, hold_left_ms = hold_ms } = status;
-  const isCurrent = at === current && state !== "completed";
-  const isRunning = isCurrent && state === "running" && !isWaiting(status);
-  const done = at > current || isWaiting(status) ? 0 : isRunning && hold_ms ? 1 - hold_left_ms / hold_ms : 1;
+  const { state, steps, step: current, has_begun, hold_ms, hold_left_ms = hold_ms } = status;
+  const isCurrent = at === current && has_begun && state !== "completed";
+  const isRunning = isCurrent && state === "running";
+  const done = at > current || !has_begun ? 0 : isRunning && hold_ms ? 1 - hold_left_ms / hold_ms : 1;
   const held = share === 100 && shareText(Math.max(LAST_HELD_SHARE, ...steps.slice(0, at)));
   return h(
     "li",

@@ -18,7 +18,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.routing import Rollout, RoutingRule, step_text
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.verdicts import status_of
@@ -115,7 +115,7 @@ class Notifications:
             if rule is None or (rollout := rule.rollout) is None or not rollout.plan.notify_url:
                 continue
             self._latest[service] = rollout
-            if (event := _event_of(before, rollout)) and not self._is_expired(rollout):
+            if (event := _transition(before, rollout)) and not self._is_expired(rollout):
                 account = catalog.owners.owner_of((ROUTING, service))
                 is_inherited = is_starting or not self._is_sender
                 self._add(service, _Notification(event, rule, rollout, account, is_inherited))
@@ -219,8 +219,11 @@ class Notifications:
         return _encode((service, outbox.finished))
 
 
-def _event_of(before: Rollout | None, rollout: Rollout) -> _Event | None:
-    """Return the change between two values of a rollout, or None if it needs no notification."""
+def _transition(before: Rollout | None, rollout: Rollout) -> _Event | None:
+    """Return the change between two values of a rollout, or None if it needs no notification.
+
+    Only the earlier value can distinguish a resumption from a step, or reveal a repeated state.
+    """
     if before is not None and before.started_ms != rollout.started_ms:
         before = None
     stage = rollout.state, rollout.step, rollout.since_ms
@@ -238,8 +241,7 @@ def _body_of(service: ServiceName, notification: _Notification) -> bytes:
     status = status_of(service, rule, rollout.since_ms).anonymous()
     text = (
         f"The rollout of {service} {rollout.version} {_PHRASES[event]}. The version has "
-        f"{status.shares.get(rollout.version, 0):g}% of the calls (step {rollout.step + 1} of "
-        f"{len(rollout.plan.steps)})."
+        f"{status.shares.get(rollout.version, 0):g}% of the calls {step_text(rollout)}."
     )
     text = " ".join(filter(None, (text, status.why, status.warning)))
     return msgspec.json.encode(

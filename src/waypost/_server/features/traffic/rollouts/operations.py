@@ -175,6 +175,7 @@ class RolloutOperations:
             version,
             baseline,
             plan,
+            has_begun=False,
             warning="" if self._store.is_reported(service) else UNREPORTED,
             since_ms=now_ms,
             # Two rollouts must differ in their start time, even within one millisecond.

@@ -41,7 +41,9 @@ def at_step(
 ) -> RoutingRule:
     """Return the rule for the beginning of a step."""
     assert rule.rollout is not None
-    rollout = replace(rule.rollout, step=step, since_ms=now_ms, decided_by=decided_by)
+    rollout = replace(
+        rule.rollout, step=step, has_begun=True, since_ms=now_ms, decided_by=decided_by
+    )
     if step:
         rollout = replace(rollout, warning="")
     return with_share(rule, rollout, rollout.plan.share_at(step))
