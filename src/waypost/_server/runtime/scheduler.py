@@ -133,11 +133,11 @@ class Scheduler:
         for callback in callbacks:
             callback()
 
-    def run(self, steps: Iterator[None]) -> None:
+    def run(self, steps: Iterator[None], account: str = "") -> None:
         """Exhaust a generator that yields before each step, starting now if there is time."""
         for count, _ in enumerate(steps, 1):
             if count == _STEPS_MAX or not self.has_time():
-                self.defer(partial(self.run, steps))
+                self.defer(partial(self.run, steps, account), account=account)
                 return
 
     def _schedule(self) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -11,8 +11,9 @@ import msgspec
 import pytest
 
 from tests.support.nodes import LocalServer, running_server
+from tests.support.secured import bearer
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce
+from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
 from waypost._protocol.commands import Deregister
 from waypost._protocol.identities import Grants
 from waypost._protocol.rollout_plan import RolloutPlan, validate_plan
@@ -21,15 +22,19 @@ from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.traffic.rollouts.controller import DECIDE_NS
+from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.features.traffic.rollouts.verdicts import UNCONFIRMED, UNREPORTED
 from waypost.errors import Invalid, Rejected
 from waypost.testing._controller import FakeClock
 
 ROLLOUT, SPLIT = "/api/v1/rollouts/web", "/api/v1/splits/web"
+SLOW_TENANT = "slow-ops"
+"""A tenant whose decisions the harness does not wait for."""
 GRANTS = {
     "shop": Grants(resolve=("web",)),
     "mail": Grants(resolve=("web",)),
     "ops": Grants(resolve=("web",), operate=("web",)),
+    SLOW_TENANT: Grants(resolve=("slow",), operate=("slow",)),
 }
 GOOD, BAD = 0.0, 0.5
 """The fractions of a consumer's calls to the new version that fail."""
@@ -82,7 +87,11 @@ class Harness:
         controller = self.server.features.rollouts._controller
         self.clock.move(DECIDE_NS)
         async with asyncio.timeout(TIMEOUT_S):
-            while (controller._due_ns or 0) <= self.clock() or controller._writing:
+            while (
+                (controller._due_ns or 0) <= self.clock()
+                or controller._deciding - {SLOW_TENANT}
+                or controller._writing
+            ):
                 controller._tick()
                 await asyncio.sleep(0)
 
@@ -257,6 +266,34 @@ async def test_outage_of_the_registry_neither_ends_nor_advances_a_rollout(
 
         await web.run(30, shop=GOOD)
         assert (await web.status()).state == "completed"
+
+
+async def test_costly_rollout_of_another_tenant_does_not_delay_a_rollback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with called_service() as web:
+        await web.server.register("slow", "s", host="127.1.0.1", version="1")
+        headers = bearer(token_for(SLOW_TENANT))
+        await web.server.request(
+            "/api/v1/rollouts/slow", method="PUT", json={"version": "2"}, headers=headers
+        )
+        await web.start()
+        controller, is_over = web.server.features.rollouts._controller, False
+        decide = controller._decide
+
+        def slow_decide(service: str, progress: Progress) -> Iterator[None]:
+            while service == "slow" and not is_over:
+                yield
+            yield from decide(service, progress)
+
+        monkeypatch.setattr(controller, "_decide", slow_decide)
+        try:
+            await web.run(15, shop=BAD)
+            assert SLOW_TENANT in controller._deciding
+        finally:
+            is_over = True
+
+        assert (await web.status()).state == "rolled_back"
 
 
 async def test_resuming_a_disputed_rollout_ignores_the_tenant() -> None:

@@ -7,7 +7,7 @@ on the rule's revision, so it cannot undo an operator's request or the write of 
 
 import asyncio
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextvars import Context
 from functools import partial
@@ -20,6 +20,7 @@ from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.traffic import InstanceCounts, TrafficSource
 from waypost._server.catalog.permissions import may
 from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.cleanup import Cleanup
@@ -31,6 +32,7 @@ from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, batches, in_slices
 from waypost._server.runtime.scheduler import scheduler
+from waypost._server.tenants import tenant_of
 from waypost.errors import WaypostError
 from waypost.model import Revision, ServiceName
 
@@ -61,7 +63,9 @@ class RolloutController:
         self._ended: dict[ServiceName, _Ended] = {}
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
         self._due_ns: int | None = 0
-        """The time of the next decisions, or None while they are being made."""
+        """The time of the next decisions, or None while they are being queued."""
+        self._deciding = set[str]()
+        """The tenants whose decisions are queued or being made."""
         node.on_tick.append(self._tick)
         traffic.on_counts.append(self._add)
 
@@ -132,8 +136,20 @@ class RolloutController:
             scheduler().run(self._decide_all())
 
     def _decide_all(self) -> Iterator[None]:
+        """Begin a round of decisions for each tenant, so that no tenant delays another's."""
+        catalog, services = self._node.catalog, defaultdict[str, list[ServiceName]](list)
+        for service in [*(catalog.routing_rules | self._active | self._ended)]:
+            yield
+            services[tenant_of(catalog.owners.owner_of((ROUTING, service)))].append(service)
+        for tenant in services.keys() - self._deciding:
+            self._deciding.add(tenant)
+            steps = self._decide_for(tenant, services[tenant])
+            scheduler().defer(partial(scheduler().run, steps, tenant), account=tenant)
+        self._due_ns = self._node.clock() + DECIDE_NS
+
+    def _decide_for(self, tenant: str, services: Sequence[ServiceName]) -> Iterator[None]:
         try:
-            for service in [*(self._node.catalog.routing_rules | self._active | self._ended)]:
+            for service in services:
                 yield
                 if (progress := self._progress_of(service)) is not None:
                     self._ended.pop(service, None)
@@ -141,7 +157,7 @@ class RolloutController:
                 else:
                     yield from self._clean_up(service)
         finally:
-            self._due_ns = self._node.clock() + DECIDE_NS
+            self._deciding.remove(tenant)
 
     def _decide(self, service: ServiceName, progress: Progress) -> Steps[None]:
         revision, scanned = self._node.catalog.service_revision(service), self._fleets.get(service)
