@@ -62,8 +62,8 @@ class PastSplit(msgspec.Struct, frozen=True):
     """The state of the rollout, or one of the following.
 
     ``split``: an operator set or removed the shares. ``waiting``: a rollout has no share yet,
-    because it lacks instances. ``returning``: more calls went back to an old version that had
-    shrunk. ``cleanup``: the shares of an ended rollout were removed for other versions.
+    because it lacks instances. ``returning``: an old version that had shrunk has regained calls
+    or instances. ``cleanup``: the shares of an ended rollout were removed for other versions.
     """
     why: str
     """A description of the rollout's step and state, or "" if an operator set the shares."""

@@ -25,7 +25,7 @@ RECENT_MS: Final = 900_000
 STUCK_MS: Final = 300_000
 """How long a step may be overdue. That is enough to start more instances."""
 STUCK_SHARE: Final = 0.1
-"""The same as a share of the time until the deadline, so that the alert precedes a short one."""
+"""The share of the allowed time by which a step may be overdue, so alerts precede the deadline."""
 
 _STATES: Final[tuple[RolloutState, ...]] = get_args(RolloutState)
 _MESSAGES: Final = {

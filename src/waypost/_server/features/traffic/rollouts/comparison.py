@@ -32,7 +32,7 @@ ERROR_FACTOR: Final = 1.25
 CLIENT_ERROR_RATE_MIN: Final = 0.05
 """The rate of client errors that is added to the old version's, for stricter validation."""
 NO_ROUTE_RATE_MIN: Final = 0.002
-"""The same for the client errors of a lost route. A rare route can be an important one."""
+"""The rate that is added for the client errors of a lost route. A rare route can be important."""
 NO_ROUTE_STATUSES: Final = ("404", "405", "410", "UNIMPLEMENTED")
 """The client errors with which servers respond to a path or a method that they lack."""
 _OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)

@@ -170,10 +170,8 @@ class RolloutController:
 
     def _clean_up(self, service: ServiceName) -> Steps[None]:
         node, ended = self._node, self._ended.pop(service, None)
-        rule, revision = (
-            node.catalog.routing_rules.get(service),
-            node.catalog.service_revision(service),
-        )
+        rule = node.catalog.routing_rules.get(service)
+        revision = node.catalog.service_revision(service)
         if rule is None or rule.rollout is None or not (rule.shares and node.is_coordinator):
             return
         if ended is None or ended.revision != revision:

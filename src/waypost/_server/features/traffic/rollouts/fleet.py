@@ -17,8 +17,12 @@ REPLACED_MS: Final = 30_000
 Supervisors restart a program sooner, and autoscalers wait longer before they reverse a decision.
 """
 RESTARTED_MS: Final = 360_000
-"""The same for an instance that went silent. Kubernetes delays a restart by up to five minutes."""
+"""The time within which a new instance counts as the restart of one that went silent.
+
+Kubernetes delays a restart by up to five minutes.
+"""
 _UNKNOWN_ZONE: Final = "\1"
+"""The zone of calls that may have gone to any of several zones. No real zone has this name."""
 
 _Process = tuple[InstanceId, int]
 
@@ -45,11 +49,8 @@ class Fleet:
     def add(self, records: Iterable[Record]) -> None:
         for record in records:
             instance, is_usable = record.instance, is_resolvable(record)
-            version, zone, is_critical = (
-                instance.version,
-                instance.zone,
-                record.health == "critical",
-            )
+            version, zone = instance.version, instance.zone
+            is_critical = record.health == "critical"
             self.members[instance.id] = _Member(
                 version, zone, instance.incarnation, is_usable, record.suspect, is_critical
             )

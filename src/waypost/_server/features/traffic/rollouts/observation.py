@@ -9,7 +9,7 @@ from waypost._server.features.traffic.rollouts.comparison import Sample
 from waypost._server.features.traffic.rollouts.witnesses import EXPECTED_CALLS_MAX
 
 COVERED_MS_MAX: Final = round((INTERVAL_S_MAX + REPORT_S) * 1000)
-"""The most time for which one report can vouch. A longer gap means that nothing was observed."""
+"""The most time that one report can cover. A longer gap means that nothing was observed."""
 
 
 class Observation:

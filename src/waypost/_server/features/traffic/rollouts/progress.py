@@ -1,6 +1,6 @@
 """Decide when a rollout takes its next step, waits, pauses or rolls back.
 
-Only evidence moves a rollout forward. If the evidence stays away, the rollout fails.
+Only evidence moves a rollout forward. Without evidence, the rollout fails.
 
 A decision is a new routing rule, which the caller writes. The rule holds everything that must
 survive a restart. A node that starts during a rollout collects new evidence, and holds the step
@@ -52,7 +52,7 @@ Bad luck is outweighed sooner. Without a limit, a tenant could force a rollback 
 RESTARTS_MAX: Final = 3
 """The restarts that fail a version. One or two can be the fault of a machine."""
 RESTARTED_SHARE_MAX: Final = 0.25
-"""The same as a share of the instances, because a large fleet always has some restarts."""
+"""The restarts per instance that fail a large fleet, which always has some restarts."""
 CHECK_FAILURES_MAX: Final = 3
 """The consecutive failures of the external check that fail a version. One can be a timeout."""
 _HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000)

@@ -39,6 +39,7 @@ IDENTITIES_MAX: Final = 256
 The further subjects of a trust rule share one, and so do all further static identities.
 """
 _OTHERS: Final = "(others)"
+"""The tenant that stands for all static identities beyond ``IDENTITIES_MAX``."""
 EXPECTED_CALLS_MAX: Final = 20
 """The number of calls that a version should have had, at which its silence cannot be chance."""
 _DOUBT_INTERVALS: Final = round(60 / REPORT_S)
