@@ -31,7 +31,7 @@ class RoutingOperations:
         return self._registry.visible().catalog.stored_routing(service)
 
     def followed(self, name: str) -> RoutingRule | None:
-        """Return the rule for a result of ``written_name``, which may select a site."""
+        """Return the rule for a name from ``validate_service``, which may select a site."""
         across = self._registry.visible().across_sites()
         if across.site_names and across.locate(name).service != name:
             return across.catalog.stored_routing(name)

@@ -283,7 +283,7 @@ async def test_tenant_with_a_full_queue_does_not_delay_another(
     assert len({each["revision"] for each in slow.bodies}) <= SMALL_QUEUE // 2 + 1
 
 
-async def test_urls_reach_only_operators(
+async def test_secrets_in_urls_reach_no_reader(
     secured: LocalServer, hook: Receiver, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "waypost")
@@ -297,7 +297,7 @@ async def test_urls_reach_only_operators(
         await (service := client.service("web")).ready()
         await agent.get("health/service/web", token=admin)
         started = await secured.request(PATH, method="PUT", json=body, headers=bearer(admin))
-        assert started.json()["check_url"] == hook.url
+        assert started.json()["check_url"] == hook.url.replace(SECRET, "...")
         await ended(secured)
         await wait_until(lambda: "was rolled back. The webhook" in caplog.text)
         rule = await wait_until(lambda: service._live.live_view.rule)
