@@ -389,4 +389,4 @@ def _for_consumers(rule: RoutingRule | None) -> dict[str, object] | None:
         "baseline": rule.rollout.baseline,
         "state": rule.rollout.state,
     }
-    return msgspec.structs.asdict(rule) | {"rollout": rollout}
+    return {**msgspec.structs.asdict(rule), "rollout": rollout}

@@ -4,6 +4,7 @@ Whether a rollout needs attention depends only on its replicated rule and on the
 nodes therefore agree, even after a restart. The problems are warnings, because the registry works.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, get_args
 
@@ -33,7 +34,6 @@ _MESSAGES: Final = {
     "RolloutPaused": "The rollout of {} is paused.",
     "RolloutStuck": "The rollout of {} cannot take its next step.",
 }
-_GAUGES: Final = "step", "share_ratio", "waiting", "stuck", "warning", "change_age_seconds"
 
 
 def _problem_of(rule: RoutingRule, now_ms: int) -> str:
@@ -88,24 +88,25 @@ async def rollout_metrics(node: Node, controller: RolloutController, shows: Show
         ]
     )
     services = in_turns((each[-1] for each in ranked), lambda it: owners.owner_of((ROUTING, it)))
-    samples: dict[str, Samples] = {name: [] for name in ("state", *_GAUGES)}
+    samples = defaultdict[str, Samples](list)
     async for service in cooperatively(services[:SERVICES_MAX]):
         current = node.catalog.routing_rules.get(service)
         if current is None or current.rollout is None:
             continue
         status = controller.status(service, current)
         labels = {"service": service, "version": status.version}
-        samples["state"] += (
+        samples["waypost_rollout_state"] += (
             (labels | {"state": state}, float(state == status.state)) for state in _STATES
         )
-        values = (
-            status.step + 1 if status.has_begun else 0,
-            status.shares.get(status.version, 0) / 100,
-            bool(status.waiting),
-            _problem_of(current, now_ms) == "RolloutStuck",
-            bool(status.warning),
-            max(0, now_ms - current.rollout.since_ms) // 1000,
-        )
-        for name, value in zip(_GAUGES, values, strict=True):
+        age_ms = max(0, now_ms - current.rollout.since_ms)
+        gauges = {
+            "waypost_rollout_step": status.step + 1 if status.has_begun else 0,
+            "waypost_rollout_share_ratio": status.shares.get(status.version, 0) / 100,
+            "waypost_rollout_waiting": bool(status.waiting),
+            "waypost_rollout_stuck": _problem_of(current, now_ms) == "RolloutStuck",
+            "waypost_rollout_warning": bool(status.warning),
+            "waypost_rollout_change_age_seconds": age_ms // 1000,
+        }
+        for name, value in gauges.items():
             samples[name].append((labels, float(value)))
-    return [metric(f"waypost_rollout_{name}", each) for name, each in samples.items()]
+    return [metric(name, each) for name, each in samples.items()]
