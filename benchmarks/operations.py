@@ -53,6 +53,7 @@ OVER_HTTP: dict[str, Any] = {
     f"DELETE {ONE}/override": None,
     f"PUT {ROLLOUT}": {"version": "2"},
     f"GET {ROLLOUT}": None,
+    "GET /api/v1/rollouts": None,
     f"POST {ROLLOUT}": {"action": "abort"},
     "POST /api/v1/reports": REPORT,
     "POST /api/v1/keys": {"key": "none", "value": None, "revision": 0},
