@@ -108,6 +108,21 @@ def test_newcomer_cannot_contradict_an_earlier_caller() -> None:
     assert run.until(40).rollout.state == "rolled_back"
 
 
+@pytest.mark.parametrize("calls_per_s", [0.2, 4])
+def test_newcomer_cannot_roll_back_a_service_with_little_traffic(calls_per_s: float) -> None:
+    consumers = Consumer(calls_per_s=calls_per_s), replace(ACCUSER, is_newcomer=True)
+
+    rollout = Run(consumers=consumers).until(60).rollout
+
+    assert (rollout.state, rollout.disputed_by) == ("paused", "liar")
+
+
+def test_newcomer_rolls_back_if_it_is_the_only_caller() -> None:
+    run = Run(FAILING, consumers=[replace(SHOP, is_newcomer=True)]).until(45)
+
+    assert (run.rollout.state, run.rollout.decided_by) == ("rolled_back", ("shop",))
+
+
 def test_providers_contradict_a_newcomer_with_the_calls_of_unreported_callers() -> None:
     newcomer = replace(fixed(Counts(2, 2), quick(20), "guest"), is_newcomer=True)
     run = Run(HOOKED, HOOKED, [replace(SHOP, lost_reports=1), newcomer], SHORT)

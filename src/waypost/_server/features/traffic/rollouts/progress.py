@@ -318,6 +318,9 @@ class Progress:
         if tenant == self.rollout.disputed_by or now_ms - self._began_ms < _HEARD_ALL_MS:
             return False
         _, calls = self._witnesses.contradicting(tenant)
+        if self._witnesses.is_newcomer(tenant):
+            # Any client could be this tenant, and the pause of a dispute protects it just as well.
+            return not (calls or self.rollout.callers)
         calls_per_s = calls / (now_ms - self._began_ms) * 1000
         return calls_per_s * self.share / 100 < WITNESS_CALLS_PER_S
 

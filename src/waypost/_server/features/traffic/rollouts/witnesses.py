@@ -97,6 +97,10 @@ class Witnesses:
         is_known = bool(rollout.plan.witnesses) or tenant_of(identity) in rollout.callers
         return is_known or self._may_operate(identity)
 
+    def is_newcomer(self, tenant: str) -> bool:
+        """Return True if a witness is a single tenant without a credible subject."""
+        return tenant != _OTHERS and self._credible.isdisjoint(self._tenants[tenant].values())
+
     def add_called(self, identity: str, samples: Sequence[Sample]) -> None:
         """Add the report of a consumer that is heard."""
         name, tenant = identity, tenant_of(identity)
