@@ -29,7 +29,7 @@ from waypost._protocol.traffic import (
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.features.traffic.rollouts.transitions import at_step, in_state
-from waypost._server.features.traffic.rollouts.verdicts import status_of
+from waypost._server.features.traffic.rollouts.verdicts import PAUSED, status_of
 from waypost._server.tenants import tenant_of
 from waypost.model import Health, Instance, Record
 
@@ -170,7 +170,7 @@ class Run:
         self.progress.follow(rule)
 
     def pause(self) -> None:
-        self.write(in_state(self.rule, "paused", "", self.second * 1000))
+        self.write(in_state(self.rule, "paused", PAUSED, self.second * 1000))
 
     def resume(self) -> None:
         rollout = replace(self.rollout, overruled=(self.rollout.disputed_by,))

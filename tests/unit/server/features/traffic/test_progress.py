@@ -217,6 +217,16 @@ def test_plan_can_pause_instead_of_rolling_back(new: Version) -> None:
     assert f"Version {NEW}" in run.rollout.why
 
 
+def test_fault_during_a_pause_is_announced_once_if_the_plan_does_not_roll_back() -> None:
+    run = Run(FAILING, plan=RolloutPlan(on_failure="pause"))
+    run.pause()
+
+    announced = run.until(100).rollout
+
+    assert (announced.state, "calls failed" in announced.why) == ("paused", True)
+    assert run.until(200).rollout == announced
+
+
 def test_restarted_node_holds_the_step_again() -> None:
     run = Run().until(119)
 

@@ -26,7 +26,7 @@ from waypost._server.features.traffic.rollouts.transitions import (
     with_share,
     within_capacity,
 )
-from waypost._server.features.traffic.rollouts.verdicts import UNREPORTED
+from waypost._server.features.traffic.rollouts.verdicts import PAUSED, UNREPORTED
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
 from waypost._server.features.traffic.store import TrafficStore
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, origin_of, require
@@ -197,7 +197,7 @@ class RolloutOperations:
             case ("pause", "paused") | ("resume", "running") | ("abort", "aborted" | "rolled_back"):
                 return rule
             case "pause", "running":
-                return in_state(rule, "paused", "An operator paused the rollout.", now_ms)
+                return in_state(rule, "paused", PAUSED, now_ms)
             case "resume", "paused":
                 overruled = (*rollout.overruled, *filter(None, [rollout.disputed_by]))
                 ends_ms = max(now_ms + rollout.plan.allowed_ms, rollout.ends_ms + 1)

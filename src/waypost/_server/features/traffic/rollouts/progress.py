@@ -16,6 +16,7 @@ from waypost._protocol.durations import format_duration
 from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._server.catalog.restores import WHY_PAUSED
 from waypost._server.features.traffic.rollouts import verdicts
 from waypost._server.features.traffic.rollouts.comparison import BROKEN_SHARE
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler, count_of
@@ -172,8 +173,9 @@ class Progress:
         """
         self._observe(now_ms, fleet)
         rule, rollout = self._rule, self.rollout
-        if failure := self._fault(now_ms) or self._timeout(now_ms):
-            return self._failed(failure, now_ms)
+        fault = self._fault(now_ms)
+        if failure := fault or self._timeout(now_ms):
+            return self._failed(failure, now_ms, is_fault=fault is not None)
         if not rollout.disputed_by and (accuser := self._contradicted_tenant(now_ms)):
             witnesses = accuser, *self._witnesses.in_favor(without=accuser)
             return in_state(rule, "paused", verdicts.DISPUTED, now_ms, witnesses, accuser)
@@ -303,11 +305,13 @@ class Progress:
             return _Failure(why, names)
         return None
 
-    def _failed(self, failure: _Failure, now_ms: int) -> RoutingRule | None:
+    def _failed(self, failure: _Failure, now_ms: int, *, is_fault: bool) -> RoutingRule | None:
         rule, rollout = self._rule, self.rollout
         if rollout.plan.on_failure == "pause":
             paused = in_state(rule, "paused", failure.why, now_ms, failure.witnesses)
-            return paused if rollout.state == "running" else None
+            # A pause that has not named a fault yet would invite the operator to resume.
+            is_news = is_fault and rollout.why in (verdicts.PAUSED, WHY_PAUSED)
+            return paused if rollout.state == "running" or is_news else None
         returned = in_state(rule, "rolled_back", failure.why, now_ms, failure.witnesses)
         return within_capacity(returned, 0 if failure.is_broken else self.share, self._fleet.usable)
 

@@ -27,6 +27,7 @@ UNWITNESSED: Final = (
     "None of the named witnesses reports traffic. Check the names in 'waypost top', and that these "
     "consumers are calling the service."
 )
+PAUSED: Final = "An operator paused the rollout."
 DISPUTED: Final = (
     "One tenant reports that the new version is worse, but other callers contradict it. The "
     "tenant's consumers no longer use the new version. Abort the rollout, or resume it to ignore "
