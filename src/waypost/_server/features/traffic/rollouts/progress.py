@@ -355,7 +355,7 @@ class Progress:
             return (
                 f"Version {version} needs {needed} healthy instances for "
                 f"{rollout.plan.steps[step]:g}% of the calls, but has {healthy}. Start more, or "
-                "use --instances if it needs fewer than the old version."
+                "abort and start again with --instances if it needs fewer than the old version."
             )
         if not count_of(rollout.baseline, fleet.healthy):
             return "The old version has only suspect or unhealthy instances, or none."
