@@ -246,6 +246,18 @@ class Comparison:
             self.slowdown.add(cold.latency, limit_at, old_count, self.compared_in)
 
 
+def suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
+    """Return the signals with any evidence of a fault. Testing the others would waste time."""
+    return [
+        signal
+        for signal in SIGNALS
+        if any(
+            each.slowdown.factor > 1 if signal == "cold" else max(each.evidence[signal].logs) > 0
+            for each in comparisons
+        )
+    ]
+
+
 def strength(signal: Signal, tenants: Sequence[Sequence[Comparison]]) -> float:
     """Return the strength of the joint evidence of some tenants, given their comparisons."""
     if signal != "cold":

@@ -20,11 +20,11 @@ from waypost._protocol.routing import Rollout
 from waypost._protocol.traffic import REPORT_S
 from waypost._server.features.traffic.rollouts.comparison import (
     ERROR_FACTOR,
-    SIGNALS,
     Comparison,
     Sample,
     Signal,
     strength,
+    suspected_signals,
 )
 from waypost._server.features.traffic.rollouts.evidence import PROOF, SUPPORT
 from waypost._server.features.traffic.rollouts.fleet import COLD_CALLS
@@ -132,8 +132,9 @@ class Witnesses:
         if interval != before:  # Each provider reports once per interval.
             self._providers.compare(interval, odds_min)
         if interval != before or any(changes):
-            self.finding = self._find_any()
-            self.doubters = _limited(dict.fromkeys(self._doubters()))
+            signals = suspected_signals(self.comparisons)
+            self.finding = self._find_any(signals)
+            self.doubters = _limited(dict.fromkeys(self._doubters(signals)))
 
     def begin_step(self) -> None:
         """Let the calls of the next step weigh more than those of the earlier ones."""
@@ -161,9 +162,9 @@ class Witnesses:
 
     # Faults
 
-    def _find_any(self) -> Finding | None:
+    def _find_any(self, signals: Sequence[Signal]) -> Finding | None:
         """Return the best proof. Tenants that prove different faults are several witnesses too."""
-        findings = [found for signal in SIGNALS if (found := self._find(signal))]
+        findings = [found for signal in signals if (found := self._find(signal))]
         disputed_by = self._rollout.disputed_by
         findings.sort(key=lambda f: (f.only_tenant is not None, f.only_tenant == disputed_by))
         if not findings or findings[0].only_tenant is None:
@@ -189,7 +190,7 @@ class Witnesses:
             witnesses = ranked[:2] + [name for name in ranked[2:] if own[name] > 0]
         return Finding(signal, _limited(witnesses + [PROVIDERS] * (served >= SUPPORT)))
 
-    def _doubters(self) -> Iterator[str]:
+    def _doubters(self, signals: Sequence[Signal]) -> Iterator[str]:
         since = self._interval - _DOUBT_INTERVALS
         for name, subjects in ({PROVIDERS: {"": self._providers}} | self._tenants).items():
             if any(c.called_in >= since and c.has_uncompared_errors for c in subjects.values()):
@@ -199,7 +200,7 @@ class Witnesses:
             for name, subjects in self._tenants.items()
             if (recent := [each for each in subjects.values() if each.compared_in >= since])
         }
-        for signal in SIGNALS:
+        for signal in signals:
             if strength(signal, [[self._providers]]) >= SUPPORT:
                 yield PROVIDERS
             own = {name: _own_strength(signal, subjects) for name, subjects in tenants.items()}
