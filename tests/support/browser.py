@@ -55,9 +55,10 @@ def chromium() -> Iterator[Page]:
 
 
 def _is_fault(line: ConsoleMessage) -> bool:
-    # An instance can be removed before the request for its checks arrives. The console handles the
-    # 404, but Chromium logs every one.
-    is_removed = "status of 404" in line.text and line.location["url"].endswith("/checks")
+    # An instance or a rollout can be removed before the request for its details arrives. The
+    # console handles the 404, but Chromium logs every one.
+    is_detail = re.search(r"/checks$|/rollouts/", line.location["url"])
+    is_removed = "status of 404" in line.text and is_detail
     return line.type == "error" and not is_removed
 
 
