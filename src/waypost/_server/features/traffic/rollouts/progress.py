@@ -336,10 +336,10 @@ class Progress:
             is_late = now_ms - (self._accused_ms or now_ms) >= DISPUTE_MS_MAX
             if is_late or (good >= CALLS_MIN and not witnesses.others_doubt(tenant)):
                 return tenant
-        elif self._doubted_ms >= DOUBT_MS_MAX and (tenant := witnesses.doubters[0]) != PROVIDERS:
-            good, _ = witnesses.contradicting(tenant)
+        elif self._doubted_ms >= DOUBT_MS_MAX and (doubter := witnesses.doubters[0]) != PROVIDERS:
+            good, _ = witnesses.contradicting(doubter)
             if good >= CALLS_MIN:
-                return tenant
+                return doubter
         return ""
 
     # Waiting
