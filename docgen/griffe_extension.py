@@ -84,6 +84,13 @@ def _evaluated(owner: griffe.Object, expression: object) -> object:
     """Replace the names of constants, which are private, with their values."""
     if (constant := _target(owner, expression)) and constant.is_attribute:
         return _evaluated(owner, constant.value)
+    if isinstance(expression, griffe.ExprAttribute):  # A default value, as in ``_PLAN.steps``.
+        instance = _target(owner, expression.first)
+        call = instance.value if instance and instance.is_attribute else None
+        if isinstance(call, griffe.ExprCall) and not call.arguments:
+            cls = _target(instance, call.function)
+            if cls and (field := cls.members.get(expression.last.name)) and field.is_attribute:
+                return _evaluated(cls, field.value)
     if isinstance(expression, griffe.ExprBinOp) and expression.operator == "/":
         return str(float(_evaluated(owner, expression.left)) / float(expression.right))
     return expression
