@@ -42,12 +42,12 @@ The calls that one pause or reset affects are not independent, so one interval i
 COLD_SLOWDOWN: Final = 3.0
 """The slowdown that an instance is allowed while it fills its caches and compiles its code."""
 _COLD_SUPPORT: Final = 3.5
-_COLD_PROOF: Final = 4.0
+_COLD_PROOF: Final = 4.1
 """The measured slowdowns of cold instances that confirm and prove a fault.
 
 Both are above ``COLD_SLOWDOWN``, because the machines of the two versions differ in speed too.
 """
-_COLD_STANDARD_ERRORS: Final = 4
+_COLD_STANDARD_ERRORS: Final = 4.25
 """The distance from ``COLD_SLOWDOWN`` that a proof needs. It allows for repeated testing."""
 _COLD_CALLS_MIN: Final = 10
 """The number of calls from which their variance is a usable estimate."""
