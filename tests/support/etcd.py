@@ -76,6 +76,8 @@ class EtcdServer:
             "etcdctl",
             f"--endpoints={self.endpoint}",
             f"--command-timeout={30 if check else 2}s",
+            # The dial includes the login, whose password hash takes seconds on a busy machine.
+            f"--dial-timeout={30 if check else 2}s",
         ]
         done = subprocess.run(
             [*command, *self.login, *arguments], env=ETCDCTL, capture_output=True, check=False
