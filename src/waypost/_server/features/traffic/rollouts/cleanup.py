@@ -1,4 +1,4 @@
-"""Update the rule of a rollout that has ended, so that the rule never sends calls astray.
+"""Update the rule of a rollout that has ended, so that the rule does not become outdated.
 
 The rule keeps its shares, so a later version receives no calls until it is rolled out. However, a
 user may also replace the instances without a rollout. The shares would then send all calls to the

@@ -135,7 +135,7 @@ class Notifications:
         outbox.queue.append(notification)
         if not self._queued.take(notification.account):
             self._queued.add(notification.account)
-            # The latest change matters most, so the oldest one gives way.
+            # The latest change matters most, so the oldest one is dropped.
             dropped = self._pop(outbox)
             if self._is_sender:
                 self._count(service, dropped, "Too many notifications are waiting.")

@@ -44,7 +44,7 @@ WITNESS_CALLS_PER_S: Final = 5 / 60
 At a lower rate, a bad version would stay for minutes before they could see the fault.
 """
 DISPUTE_MS_MAX: Final = 30_000
-"""How long a tenant's calls may keep failing while other callers are asked for their evidence."""
+"""How long a tenant's calls may keep failing while the rollout waits for other evidence."""
 DOUBT_MS_MAX: Final = 300_000
 """How long one tenant's doubt may delay a rollout before it counts as a dispute.
 
@@ -309,7 +309,7 @@ class Progress:
         rule, rollout = self._rule, self.rollout
         if rollout.plan.on_failure == "pause":
             paused = in_state(rule, "paused", failure.why, now_ms, failure.witnesses)
-            # A pause that has not named a fault yet would invite the operator to resume.
+            # The operator must learn about the fault before resuming the rollout.
             is_news = is_fault and rollout.why in (verdicts.PAUSED, WHY_PAUSED)
             return paused if rollout.state == "running" or is_news else None
         returned = in_state(rule, "rolled_back", failure.why, now_ms, failure.witnesses)

@@ -43,7 +43,7 @@ _OTHERS: Final = "(others)"
 EXPECTED_CALLS_MAX: Final = 20
 """The number of calls that a version should have had, at which its silence cannot be chance."""
 _DOUBT_INTERVALS: Final = round(60 / REPORT_S)
-"""How long a tenant's doubt outlasts its calls. A tenant that has left can never dispel it."""
+"""How long a tenant can delay a step after its last call. It may have stopped for good."""
 
 
 class Finding(NamedTuple):
