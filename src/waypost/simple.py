@@ -540,14 +540,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return self._headers.raw
 
     def first(self) -> TrackedEndpoint:
-        if self.version in ("", self._chosen.instance.version):
-            return self._chosen
-        if endpoint := self._replacement(super().first()):
-            return endpoint
-        raise NoInstance(
-            f"The call is pinned to version {self.version!r}, but {self._url} belongs to another "
-            "version and cannot be redirected safely. Call the service by name instead."
-        )
+        return self._chosen
 
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> "httpx2.Response":  # noqa: ARG002
         url = self._url
@@ -590,10 +583,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return rejection
 
     def _untried(self) -> TrackedEndpoint | None:
-        return self._replacement(super()._untried())
-
-    def _replacement(self, endpoint: TrackedEndpoint | None) -> TrackedEndpoint | None:
-        """Return the endpoint if it may receive the request instead of the chosen provider."""
+        endpoint = super()._untried()
         # A provider's own URL decides the scheme, so failing over could downgrade the request.
         is_downgrade = self.needs_tls and endpoint and not declares_tls(endpoint.instance)
         return endpoint if self._may_fail_over and not is_downgrade else None

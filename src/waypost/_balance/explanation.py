@@ -39,7 +39,7 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
         candidates: All registered instances, including excluded ones.
         usual_ms: The pool's average response time, which corresponds to a slowness of 1.
         version_share: The fraction of the calls that the chosen instance's version receives, or
-            None if no split applies. It is 0 for a pinned call to a version without a share.
+            None if no split applies.
     """
 
     policy: str

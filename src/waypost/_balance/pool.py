@@ -23,7 +23,7 @@ from waypost._balance.least_response_time import LeastResponseTime
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import PolicyName, name_of, validate_keyed, validate_policy
-from waypost._balance.refusal import why_none, why_not_pinned, why_unfit
+from waypost._balance.refusal import why_none, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import NEVER, SLOW_START_NS
 from waypost._protocol.host_port import join_host_port
@@ -69,8 +69,7 @@ class ServicePool:
     Attributes:
         endpoints: The pickable endpoints, sorted by id. An instance keeps the same endpoint
             while it is registered with the same incarnation.
-        serving: The endpoints that a call can reach unless it is pinned, including its retries.
-        allows_pinning: Whether the routing rule lets a call select its version.
+        serving: The endpoints that a call can reach, including its retries.
         on_ejected: A callback that receives each endpoint when it is ejected.
         pick_now: The function behind ``pick``, for hot paths. Do not store it, because it is
             replaced whenever the pool changes.
@@ -109,7 +108,6 @@ class ServicePool:
         self._known: dict[InstanceId, TrackedEndpoint] = {}
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         self.serving: tuple[TrackedEndpoint, ...] = ()
-        self.allows_pinning = False
         self.pick_now = self._refuse
         self._why_none = why_none(service, ())
 
@@ -176,15 +174,14 @@ class ServicePool:
         due_ns = routing.share_out(now_ns)
         self._latency.replace(tuple(e for group in routing.groups_in_use for e in group.preferred))
         self.pick_now = routing.pick or self._refuse
-        self.serving, self.allows_pinning = routing.serving, routing.allows_pinning
+        self.serving = routing.serving
         self._shared_ns, self._due_ns = now_ns, min(due_ns, self._weights_end_ns)
 
-    def pick(self, key: AffinityKey | None = None, version: str = "") -> TrackedEndpoint:
+    def pick(self, key: AffinityKey | None = None) -> TrackedEndpoint:
         """Pick the instance for a new call.
 
         Args:
             key: The affinity key. Calls with the same key go to the same instance.
-            version: The version to pin the call to. It is ignored unless ``allows_pinning`` is set.
 
         Returns:
             The chosen endpoint.
@@ -193,16 +190,15 @@ class ServicePool:
             NoInstance: No instance is available. The message explains why.
             Invalid: A key was passed, but the policy is not "affinity".
         """
-        if key is None and not version:
+        if key is None:
             return self.pick_now()
         digest = self._digest(key)
-        return self._first_group(digest, version).pick(digest, self._latency.usual_ns)
+        return self._first_group(digest).pick(digest, self._latency.usual_ns)
 
     def pick_except(
         self,
         tried: Collection[InstanceId],
         key: AffinityKey | None = None,
-        version: str = "",
         *,
         avoided: frozenset[InstanceId] = frozenset(),
     ) -> TrackedEndpoint:
@@ -212,7 +208,6 @@ class ServicePool:
             tried: The ids of the instances that this call has already tried. If there are none, the
                 version is chosen as for a new call.
             key: The affinity key. The retry goes to the key's next instance.
-            version: The version to pin the call to. It is ignored unless ``allows_pinning`` is set.
             avoided: The ids of instances to use only if no other instance is left. They do not
                 affect the version of a new call.
 
@@ -224,10 +219,10 @@ class ServicePool:
             Invalid: A key was passed, but the policy is not "affinity".
         """
         digest, now_ns = self._digest(key), self._clock()
-        if tried and self.serving and not (version and self.allows_pinning):
+        if tried and self.serving:
             tiers = self._routing.for_retry(filter(None, map(self.find, tried)), digest)
         else:
-            tiers = [[self._first_group(digest, version)]]
+            tiers = [[self._first_group(digest)]]
         skips = (avoided.union(tried), tried) if avoided else (tried,)
         # At ``NEVER``, every ejection has ended.
         for groups, skipped, at_ns in product(tiers, skips, (now_ns, NEVER)):
@@ -235,23 +230,9 @@ class ServicePool:
                 if endpoint := group.pick_except(skipped, digest, at_ns):
                     return endpoint
         raise NoInstance(
-            f"This call has already tried all {len(self.reachable(version))} available instances "
+            f"This call has already tried all {len(self.serving)} available instances "
             f"of {self._service}. Report the last failure, or try again later."
         )
-
-    def reachable(self, version: str = "") -> tuple[TrackedEndpoint, ...]:
-        """List the instances that the attempts of a call can go to.
-
-        Args:
-            version: The version that the call is pinned to, if any.
-
-        Returns:
-            The endpoints of that version if the rule allows pinning, or else ``serving``.
-        """
-        if not (version and self.allows_pinning):
-            return self.serving
-        group = self._routing.groups.get(version)
-        return group.endpoints + group.reserves if group else ()
 
     def _digest(self, key: AffinityKey | None) -> bytes | None:
         if key is None:
@@ -259,12 +240,7 @@ class ServicePool:
         validate_keyed(self._policy)
         return digest_of(key) if key or isinstance(key, int) else None
 
-    def _first_group(self, digest: bytes | None, version: str) -> Group:
-        if version and self.allows_pinning:
-            if group := self._routing.groups.get(version):
-                return group
-            records = [each.record for each in self._known.values()]
-            raise NoInstance(why_not_pinned(self._service, version, records))
+    def _first_group(self, digest: bytes | None) -> Group:
         return self._routing.first(digest) or self._refuse()
 
     def start(self, endpoint: TrackedEndpoint) -> None:

@@ -1,9 +1,8 @@
-"""Explains why an instance, a version or a whole service cannot receive calls."""
+"""Explains why an instance or a whole service cannot receive calls."""
 
 from collections import Counter
 from collections.abc import Sequence
 
-from waypost._protocol.routing import PIN_HEADER
 from waypost.errors import with_cause
 from waypost.model import Record, ServiceName
 
@@ -36,17 +35,6 @@ def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0)
     return (
         f"No instance of {service} is healthy ({counts}).{reason} Fix the failing health checks, "
         "or wait for an instance to recover."
-    )
-
-
-def why_not_pinned(service: ServiceName, version: str, records: Sequence[Record]) -> str:
-    """Return a message that explains why a pinned call has no instance, and how to fix it."""
-    kinds = Counter(_kind(record) for record in records if record.instance.version == version)
-    counts = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
-    return (
-        f"The call is pinned to version {version!r} of {service}, which has no available instance "
-        f"({counts or 'none is registered or matches the filters'}). Start a healthy instance of "
-        f"that version, or remove the {PIN_HEADER} header."
     )
 
 

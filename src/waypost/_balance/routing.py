@@ -114,7 +114,7 @@ class Routing:
         self._lower_tiers: list[list[Group]] = []
         """The tiers that a retry may use after the best one."""
         self.serving: tuple[TrackedEndpoint, ...] = ()
-        """The instances that the attempts of a call can reach, unless it is pinned."""
+        """The instances that the attempts of a call can reach."""
         self._preferred: tuple[TrackedEndpoint, ...] = ()
 
     def _new_group(self) -> Group:
@@ -143,7 +143,7 @@ class Routing:
             for version, some in members.items():
                 endpoints = tuple(each for each in some if each in used)
                 reserves = tuple(e for e in some if e not in used and _may_be_reserve(e.record))
-                if not endpoints:  # Pinned calls and retries can still reach the version.
+                if not endpoints:  # Retries can still reach the version.
                     endpoints, reserves = reserves, ()
                 if endpoints:
                     group = self.groups.get(version) or self._new_group()
@@ -202,10 +202,6 @@ class Routing:
         versions = self.versions
         best = versions.for_retry(tried, digest, self._random) if versions else [self._whole]
         return [best, *self._lower_tiers]
-
-    @property
-    def allows_pinning(self) -> bool:
-        return self._rule is not None and self._rule.allows_pinning
 
     @property
     def groups_in_use(self) -> Iterable[Group]:

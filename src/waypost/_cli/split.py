@@ -86,7 +86,7 @@ async def split(
         await _list(registry)
         return
     if shares:
-        await registry.split(name, dict(shares), allows_pinning=allow_pinning)
+        await registry.split(name, dict(shares))
     elif remove:
         await registry.remove_split(name)
     await _show(registry, name)

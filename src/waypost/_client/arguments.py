@@ -24,7 +24,6 @@ _TYPES: Final[dict[str, tuple[tuple[type, ...], str, str]]] = {
     "id": ((NoneType, str), "a string", "'orders-1'"),
     "weight": ((NoneType, *_NUMBER), "a number", "2"),
     "enabled": ((NoneType, bool), "a boolean", "False"),
-    "allows_pinning": ((bool,), "a boolean", "True"),
     "shares": ((Mapping,), "a dict of percentages", "{'2.14': 95, '2.15': 5}"),
     "why": ((str,), "a string", "'new disk'"),
     "zone": ((str,), "a string", "'eu-1'"),

@@ -411,9 +411,7 @@ class Registry:
         return msgspec.json.decode(await self._core.inspect(request), type=OverrideList)
 
     @on_client_loop
-    async def split(
-        self, service: ServiceName, shares: Mapping[str, float], *, allows_pinning: bool = False
-    ) -> None:
+    async def split(self, service: ServiceName, shares: Mapping[str, float]) -> None:
         """Divide a service's calls between its versions, replacing any earlier split.
 
         The service does not need to have instances, and the split outlives them.
@@ -423,7 +421,6 @@ class Registry:
             shares: The percentage for each version, such as ``{"2.14": 95, "2.15": 5}``. The values
                 must add up to 100. The share of a version without healthy instances goes to the
                 other versions.
-            allows_pinning: Whether the request header ``waypost-version`` may select a version.
 
         Raises:
             Invalid: An argument is invalid.
@@ -431,8 +428,8 @@ class Registry:
             Rejected: A rollout controls the split.
             Unavailable: The registry did not respond in time.
         """
-        validate_types(shares=shares, allows_pinning=allows_pinning)
-        rule = validate_rule(RoutingRule(dict(shares), allows_pinning))
+        validate_types(shares=shares)
+        rule = validate_rule(RoutingRule(dict(shares)))
         command = SetRouting(validate_service(service), rule)
         await self._core.write(command)
 

@@ -287,7 +287,7 @@ class LiveService:
             raise
 
     def begin(
-        self, endpoint: TrackedEndpoint, is_pinned: bool = False, is_timed: bool = True
+        self, endpoint: TrackedEndpoint, is_marked: bool = False, is_timed: bool = True
     ) -> "StartedCall":
         """Start tracking a call to an endpoint.
 
@@ -302,7 +302,7 @@ class LiveService:
                 )
         endpoint.in_flight += 1  # This needs no lock, as CPython 3.10+ won't switch threads here.
         self.in_flight += 1
-        started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance, is_pinned)
+        started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance, is_marked)
         if is_timed and (traffic := self.traffic) is not None:
             traffic.unanswered.add(started)
             if not traffic.is_scheduled:
@@ -319,7 +319,7 @@ class LiveService:
         traffic, instance = self.traffic, started.instance
         if traffic is not None and SITE_KEY not in instance.meta:
             bucket = bucket_for("", latency_ns)
-            key = self.name, instance.id, instance.version, started.is_pinned, "", bucket
+            key = self.name, instance.id, instance.version, started.is_marked, "", bucket
             traffic.tally.open_stream(started, key, monotonic_ns())
             if not traffic.is_scheduled:
                 traffic.schedule()
@@ -341,10 +341,10 @@ class LiveService:
             bucket = FAILED
         else:
             bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
-            if outcome is not None and not started.is_pinned:
+            if outcome is not None and not started.is_marked:
                 tally.calls[name, "answered"] += 1
         if SITE_KEY not in instance.meta:
-            key = name, instance.id, instance.version, started.is_pinned, status, bucket
+            key = name, instance.id, instance.version, started.is_marked, status, bucket
             if started in tally.streams:
                 tally.end_stream(started, key, monotonic_ns())
             else:
@@ -487,13 +487,13 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     began_ns: int
     instance: Instance
     """The instance as it was registered when the call began."""
-    is_pinned: bool = False
+    is_marked: bool = False
 
     def count_overdue(self) -> None:
         """Count the call as overdue for the next traffic report."""
         traffic, instance = self.service.traffic, self.instance
         if traffic is not None and SITE_KEY not in instance.meta:
-            key = self.service.name, instance.id, instance.version, self.is_pinned, "", OVERDUE
+            key = self.service.name, instance.id, instance.version, self.is_marked, "", OVERDUE
             traffic.tally.attempts[key] += 1
 
 

@@ -61,7 +61,7 @@ class Tally:
 
     def __init__(self) -> None:
         self.attempts = defaultdict[AttemptKey, int](int)
-        """The attempts by service, instance, version, pinning, status and latency bucket."""
+        """The attempts by service, instance, version, lane mark, status and latency bucket."""
         self.calls = defaultdict[tuple[ServiceName, CallResult], int](int)
         self.streams: dict[Hashable, int] = {}
         """The time at which each open stream began, in nanoseconds."""
@@ -104,11 +104,11 @@ class Tally:
         status: str,
         latency_ns: int | None,
         count: int = 1,
-        is_pinned: bool = False,
+        is_marked: bool = False,
     ) -> None:
         """Count attempts. ``status`` is one of ``STATUSES``, or "" for a success."""
         bucket = bucket_for(status, latency_ns)
-        self.attempts[service, instance_id, version, is_pinned, status, bucket] += count
+        self.attempts[service, instance_id, version, is_marked, status, bucket] += count
 
     def take_reports(
         self, source: TrafficSource, consumer: str, period_ms: int
@@ -119,8 +119,8 @@ class Tally:
         for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
             part = slice(start, start + ROWS_PER_REPORT_MAX)
             report = TrafficReport(consumer, period_ms, {}, dict(calls[part]), source)
-            for (service, instance_id, version, is_pinned), counts in rows[part]:
-                row = InstanceCounts(instance_id, version, counts, is_pinned)
+            for (service, instance_id, version, is_marked), counts in rows[part]:
+                row = InstanceCounts(instance_id, version, counts, is_marked)
                 report.services.setdefault(service, []).append(row)
             reports.append(report)
         return reports

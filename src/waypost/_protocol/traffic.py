@@ -132,12 +132,12 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     id: str
     version: str
     counts: Counts
-    is_pinned: bool = False
-    """Whether the calls selected the version. Rollouts ignore them, as they are not a sample."""
+    is_marked: bool = False
+    """Whether the calls were marked with a lane, whose instances can make any call fail."""
 
 
 class CallCounts(msgspec.Struct, array_like=True, gc=False):
-    """The calls to one service in one period, without those that were pinned to a version."""
+    """The calls to one service in one period, without those that were marked with a lane."""
 
     answered: int = 0
     """The calls that ended with a success or a client error."""

@@ -240,28 +240,6 @@ def test_retries_follow_shares_until_version_fails_twice(
     assert retries("new-0", "new-1") == {"old": 200}
 
 
-@EVERY_POLICY
-def test_pinned_call_never_leaves_its_version(policy: PolicyName) -> None:
-    records = [*fleet(old=2, new=2), record("sick", version="next", health="critical")]
-    pool = Consumer(records, RoutingRule({"old": 100}, allows_pinning=True), policy).pool
-
-    assert {pool.pick(version="new").id for _ in range(50)} == {"new-0", "new-1"}
-    assert pool.pick_except(["new-0"], version="new").id == "new-1"
-    with pytest.raises(NoInstance, match="tried all 2"):
-        pool.pick_except(["new-0", "new-1"], version="new")
-    with pytest.raises(NoInstance, match=r"pinned to version 'next'.*1 critical"):
-        pool.pick(version="next")
-    with pytest.raises(NoInstance, match=r"pinned to version 'typo'.*none is registered"):
-        pool.pick(version="typo")
-
-
-@pytest.mark.parametrize("rule", [None, RoutingRule({"old": 100})])
-def test_pin_is_ignored_unless_the_rule_allows_it(rule: RoutingRule | None) -> None:
-    pool = Consumer(fleet(old=1, new=1), rule, "round_robin").pool
-
-    assert "old-0" in {pool.pick(version="new").id for _ in range(2)}
-
-
 def test_pick_is_explained_with_the_split() -> None:
     pool = Consumer(fleet(old=2, new=1), RoutingRule({"old": 100}), "least_response_time").pool
     choice = pool.explain(pool.pick())
@@ -314,13 +292,6 @@ def test_suspect_of_a_healthy_version_receives_only_retries() -> None:
     pool = Consumer(records, RoutingRule({"old": 100, "bad": 0}), "round_robin").pool
 
     assert [attempts(pool) for _ in range(2)] == [["old-0", "lost"]] * 2
-
-
-def test_call_can_be_pinned_to_a_suspect_version_without_a_share() -> None:
-    rule = RoutingRule({"old": 100}, allows_pinning=True)
-    pool = Consumer([*fleet(old=1), *suspects(new=1)], rule, "random").pool
-
-    assert pool.pick(version="new").id == "new-0"
 
 
 @EVERY_POLICY

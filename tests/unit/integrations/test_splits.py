@@ -1,4 +1,4 @@
-"""Tests for splits, pinning and affinity in every adapter, with a real registry and servers."""
+"""Tests for splits and affinity in every adapter, with a real registry and servers."""
 
 import asyncio
 from collections import Counter
@@ -114,26 +114,12 @@ async def orders(
 async def test_calls_follow_the_split(name: str, calls: int, registry: waypost.Registry) -> None:
     await registry.split("orders", {"old": 85, "new": 15})
     async with orders(name, registry) as (send, _):
-        headers = {"waypost-version": "next"}  # The rule does not allow pinning.
-        versions = Counter([(await send(headers))[0][:-2] for _ in range(calls)])
+        versions = Counter([(await send())[0][:-2] for _ in range(calls)])
 
     print(name, versions)
     assert versions == pytest.approx(
         {"old": 0.85 * calls, "new": 0.15 * calls}, abs=2 + calls / 1e3
     )
-
-
-@pytest.mark.parametrize("name", ADAPTERS)
-async def test_header_pins_every_attempt(name: str, registry: waypost.Registry) -> None:
-    await registry.split("orders", {"old": 100}, allows_pinning=True)
-    header = "waypost-version" if name.startswith("grpc") else "Waypost-Version"
-    async with orders(name, registry) as (send, faults):
-        assert await send({header: "next"}) == ["next-0"]
-        faults += ["500", "500"]
-        assert sorted(await send({header: "new"})) == ["new-0", "new-1", "new-2"]
-        assert await send() in (["old-0"], ["old-1"])
-        with pytest.raises(Exception, match="pinned to version 'typo' of orders"):
-            await send({header: "typo"})
 
 
 @pytest.mark.parametrize("name", BALANCED)

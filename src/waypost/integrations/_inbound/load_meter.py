@@ -80,7 +80,7 @@ class LoadMeter:
 
     def key(self, kind: RequestKind, status: str, bucket: int) -> AttemptKey:
         """Return the key under which the tally counts a request."""
-        return self.service, self.instance_id, self.version, kind == "pinned", status, bucket
+        return self.service, self.instance_id, self.version, kind == "marked", status, bucket
 
     def take(self) -> LoadReport | None:
         """Return the load since the previous report, or None if the process was idle."""

@@ -15,7 +15,6 @@ from typing import Any, cast
 
 from waypost._client.host_names import is_ip_address
 from waypost._protocol import health_checks
-from waypost._protocol.routing import PIN_HEADER
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_close, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.departed_callers import has_left_asgi, has_left_wsgi
@@ -44,7 +43,6 @@ Step = Callable[[], Awaitable[None]]
 _ASGI_TARGET_HEADER = TARGET_HEADER.encode()
 _ASGI_KINDS: dict[bytes, RequestKind] = {
     health_checks.PROBE_HEADER.encode(): "probe",
-    PIN_HEADER.encode(): "pinned",
 }
 _ASGI_HEADERS = frozenset((_ASGI_TARGET_HEADER, b"user-agent", *_ASGI_KINDS))
 _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)

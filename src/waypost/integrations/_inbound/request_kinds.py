@@ -8,10 +8,9 @@ from collections.abc import Callable
 from typing import Final, Literal
 
 from waypost._protocol.health_checks import PROBE_HEADER
-from waypost._protocol.routing import PIN_HEADER
 
-RequestKind = Literal["call", "pinned", "probe"]
-"""Traffic reports omit probes, and mark the calls that have selected a version."""
+RequestKind = Literal["call", "marked", "probe"]
+"""Traffic reports omit probes, and count the calls that are marked with a lane apart."""
 
 PROBE_PATHS: Final = frozenset((
     "/health", "/health/", "/healthz", "/healthcheck", "/health/live", "/health/ready",
@@ -32,4 +31,4 @@ def kind_of(path: str, header: Callable[[str], str | None]) -> RequestKind:
     agent = header("user-agent") or ""
     if path in PROBE_PATHS or header(PROBE_HEADER) or agent.startswith(PROBE_AGENTS):
         return "probe"
-    return "pinned" if header(PIN_HEADER) else "call"
+    return "call"

@@ -4,7 +4,6 @@ Invariants:
 
 - A call that is not idempotent is retried only if no application has seen it.
 - Every attempt that is started is also ended. It lasts until its response body ends.
-- Every attempt of a pinned call goes to the version that it is pinned to.
 - The call returns the response of one of its attempts, or raises the client library's error.
 
 This code runs between network waits, when CPU caches are cold and each function call costs about a
@@ -24,7 +23,6 @@ from waypost._balance.pool import KNOWN_S
 from waypost._balance.throttle import Cause
 from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.routing import PIN_HEADER
 from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, status_of_http
 from waypost._protocol.traffic import PATIENCE_S
 from waypost.errors import NoInstance
@@ -80,8 +78,8 @@ class BalancedCall(ABC, Generic[_R]):
     is_timed = True
     """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
     key: AffinityKey | None = None
-    version = ""
-    """The version that the call is pinned to, or ""."""
+    is_marked = False
+    """Whether the call is marked with a lane."""
     not_before_s = 0.0
     """The time before which a server has forbidden another attempt, on any instance."""
     _last_response: _R | Exception | None = None
@@ -122,13 +120,13 @@ class BalancedCall(ABC, Generic[_R]):
         self.ends_s = self._first_limit_s = inf
         self.is_read = is_read
         pool = route.service.pool
-        if pool.allows_pinning or router.key is not None:
+        if router.key is not None:
             self._read_request()
         self.may_hedge: bool = (
             is_idempotent
             and router.max_attempts > 1
             and router.hedge_s != inf
-            and len(pool.reachable(self.version) if self.version else pool.serving) > 1
+            and len(pool.serving) > 1
         )
         if timeout_s is not None or router.deadline_s or router.attempt_timeout_s:
             self.ends_s = now_s + min(
@@ -145,11 +143,9 @@ class BalancedCall(ABC, Generic[_R]):
             self._attempt_reports: dict[StartedCall, AttemptReport] = {}
 
     def _read_request(self) -> None:
-        """Find the version that the call is pinned to, and its affinity key."""
-        pool, key = self.route.service.pool, self.router.key
+        """Find the affinity key of the call."""
+        key = self.router.key
         headers = {text_of(name).lower(): text_of(value) for name, value in self.headers()}
-        if pool.allows_pinning:
-            self.version = headers.get(PIN_HEADER, "").strip()
         if key is not None:
             self.key = headers.get(key) if isinstance(key, str) else key(self.describe(headers))
 
@@ -196,10 +192,10 @@ class BalancedCall(ABC, Generic[_R]):
         service = self.route.service
         try:
             if self.needs_tls and (avoided := self.route.tls_picker.avoided(service.pool)):
-                return service.pool.pick_except((), self.key, self.version, avoided=avoided)
-            if self.key is None and not self.version:
+                return service.pool.pick_except((), self.key, avoided=avoided)
+            if self.key is None:
                 return service.pool.pick_now()
-            return service.pool.pick(self.key, self.version)
+            return service.pool.pick(self.key)
         except NoInstance as none:
             error = none if service.is_ready else self.route.error or none
             if self._report is not None:
@@ -212,15 +208,13 @@ class BalancedCall(ABC, Generic[_R]):
 
     @property
     def has_others(self) -> bool:
-        pool = self.route.service.pool
-        return len(pool.reachable(self.version) if self.version else pool.serving) > len(self.tried)
+        return len(self.route.service.pool.serving) > len(self.tried)
 
     @property
     def connect_s(self) -> float:
         """The time limit for the current attempt's connection. The last instance has no limit."""
-        pool = self.route.service.pool  # This is an inlined ``has_others``.
-        reachable = pool.reachable(self.version) if self.version else pool.serving
-        return CONNECT_S if len(reachable) > len(self.tried) else inf
+        # This is an inlined ``has_others``.
+        return CONNECT_S if len(self.route.service.pool.serving) > len(self.tried) else inf
 
     def limit_s(self) -> float:
         """Return the time limit of the next attempt, or infinity to use the library's timeouts."""
@@ -232,9 +226,9 @@ class BalancedCall(ABC, Generic[_R]):
         self.tried += (endpoint.id,)
         service = self.route.service
         if self._report is None:
-            return service.begin(endpoint, self.version != "", self.is_timed)
+            return service.begin(endpoint, self.is_marked, self.is_timed)
         report = AttemptReport(service.pool.explain(endpoint))
-        started = service.begin(endpoint, self.version != "", self.is_timed)
+        started = service.begin(endpoint, self.is_marked, self.is_timed)
         self._report.attempts.append(report)
         self._attempt_reports[started] = report
         return started
@@ -474,7 +468,7 @@ class BalancedCall(ABC, Generic[_R]):
         # worse version. Instances of the other kind therefore say nothing about this retry.
         endpoints = [
             each
-            for each in route.service.pool.reachable(self.version)
+            for each in route.service.pool.serving
             if each.record.suspect == endpoint.record.suspect or each is started.endpoint
         ]
         avoided = route.throttle.to_avoid(
@@ -507,13 +501,13 @@ class BalancedCall(ABC, Generic[_R]):
             if new is not None and (new.instance.host, new.instance.port) != (old.host, old.port):
                 tried.remove(old.id)
         try:
-            return pool.pick_except(tried, self.key, self.version, avoided=avoided)
+            return pool.pick_except(tried, self.key, avoided=avoided)
         except NoInstance:
             return None
 
     def finish(self) -> None:
         """Count the call if it has failed, and publish its report if it has one."""
-        if not (self.is_unharmed or self.version):
+        if not (self.is_unharmed or self.is_marked):
             self.route.service.count_failed_call("failed" if self.tried else "no_instance")
         if (report := self._report) is not None:
             report.seconds = monotonic() - self._began_s

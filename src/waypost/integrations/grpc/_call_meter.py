@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import grpc
 
-from waypost._protocol.routing import PIN_HEADER
 from waypost._protocol.statuses import EXCEPTION
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.request_kinds import PROBE_METHODS
@@ -86,8 +85,7 @@ class CallMeter(LoadMeter):
 
     @contextmanager
     def _measure(self, context: Any, is_unary: bool) -> Generator[None]:
-        is_pinned = any(key == PIN_HEADER for key, _ in context.invocation_metadata() or ())
-        request = MeasuredRequest(self, "pinned" if is_pinned else "call", is_load=is_unary)
+        request = MeasuredRequest(self, "call", is_load=is_unary)
         if not is_unary:
             request.respond("", is_timed=False)
         status: str | None = None  # An asyncio server cancels the method when its caller leaves.

@@ -227,7 +227,7 @@ class GrpcCall(BalancedCall[Any]):
         if not self.options.get("wait_for_ready") or self.method.channel.is_closed:
             return False
         self.route.service.idle_s = 0.0
-        return not self.route.service.pool.reachable(self.version) and self.left_s != 0
+        return not self.route.service.pool.serving and self.left_s != 0
 
     @property
     def code_of_none(self) -> StatusCode:

@@ -191,7 +191,7 @@ class AccessLogs(ReportReader):
             if cluster != route and (service := _service_of(cluster)) and not version_of(cluster):
                 calls[service, "no_instance"] += 1
             return
-        service, _, _, is_pinned = target
+        service, _, _, is_marked = target
         is_websocket = response.response_code.value == _UPGRADED
         if cause and _is_old(common, response):
             cause = ""
@@ -202,7 +202,7 @@ class AccessLogs(ReportReader):
                 self.tally.revise(target, RESET)
         elif cause == TIMEOUT and response.response_code_details != b"upstream_per_try_timeout":
             self._timeouts[target] += 1
-        if is_pinned:
+        if is_marked:
             return
         status = _status_of(response)
         if cause == _NO_INSTANCE:

@@ -48,13 +48,13 @@ class LoadReports(ReportReader):
         for cluster in message.cluster_stats:
             name = cluster.cluster_name
             if service := service_of(name) if len(name) <= STRING_CHARS_MAX else "":
-                interval, is_pinned = cluster.load_report_interval, bool(version_of(name))
+                interval, is_marked = cluster.load_report_interval, bool(version_of(name))
                 age_s = min(interval.seconds + interval.nanos / 1e9, _AGE_S_MAX)
                 self.age_s = max(self.age_s, age_s)
-                if cluster.total_dropped_requests and not is_pinned:
+                if cluster.total_dropped_requests and not is_marked:
                     self.tally.calls[service, "failed"] += cluster.total_dropped_requests
                 for stats in cluster.upstream_locality_stats:
-                    self._count(service, stats, is_pinned)
+                    self._count(service, stats, is_marked)
                     if (cost := cost + _ITEM_COST) >= STEP_COST:
                         yield cost
                         cost = 0
@@ -63,13 +63,13 @@ class LoadReports(ReportReader):
                 cost = 0
         yield cost
 
-    def _count(self, service: ServiceName, stats: Any, is_pinned: bool) -> None:
+    def _count(self, service: ServiceName, stats: Any, is_marked: bool) -> None:
         tally, sub_zone = self.tally, stats.locality.sub_zone
         # The figures of a site cover only its own instances.
         is_local = not stats.locality.region and len(sub_zone) <= 2 * STRING_CHARS_MAX
         counts = {"": stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
         for status, count in counts.items():
             if count and is_local:
-                tally.add(service, "", version_in(sub_zone), status, None, count, is_pinned)
-            if count and not is_pinned:
+                tally.add(service, "", version_in(sub_zone), status, None, count, is_marked)
+            if count and not is_marked:
                 tally.calls[service, "failed" if status else "answered"] += count

@@ -233,7 +233,7 @@ async def test_pinned_attempts_are_marked_and_are_no_calls(node: Node) -> None:
     await node.send(LOAD_REPORTS, load_report({pinned: [locality("1", 0, 1)]}, dropped=1))
 
     for report in (logged, node.reports.pop()):
-        assert [row.is_pinned for row in report.services["orders"]] == [True]
+        assert [row.is_marked for row in report.services["orders"]] == [True]
         assert not report.calls
 
 

@@ -71,14 +71,14 @@ class Harness:
     async def status(self) -> RolloutStatus:
         return await self._request("GET", None)
 
-    async def run(self, seconds: int, *, is_pinned: bool = False, **failing: float) -> None:
+    async def run(self, seconds: int, *, is_marked: bool = False, **failing: float) -> None:
         """Let time pass, while each named consumer follows the split and reports its calls."""
         for _ in range(seconds):
             new = round(CALLS_PER_S * self.shares.get("2", 0) / 100)
             for name, fraction in failing.items():
                 rows = [InstanceCounts("1-1", "1", _counts(CALLS_PER_S - new, GOOD))]
                 if new:
-                    rows.append(InstanceCounts("2-1", "2", _counts(new, fraction), is_pinned))
+                    rows.append(InstanceCounts("2-1", "2", _counts(new, fraction), is_marked))
                 self.server.features.traffic.report(name, TrafficReport(name, 1_000, {"web": rows}))
             await self._decide()
 
@@ -215,10 +215,10 @@ async def test_good_calls_count_only_from_a_credible_tenant(
     async with running() as web:
         await web.add("1", 1)
         await web.add("2", 1)
-        await web.run(1, is_pinned=False, **{earlier: GOOD})
+        await web.run(1, is_marked=False, **{earlier: GOOD})
         await web.start(**options)
 
-        await web.run(55, is_pinned=False, **{caller: GOOD})
+        await web.run(55, is_marked=False, **{caller: GOOD})
 
         ended = await web.status()
         assert (ended.state, UNCONFIRMED in ended.why) == (state, state == "rolled_back")
@@ -241,7 +241,7 @@ async def test_pinned_calls_decide_nothing(failing: float) -> None:
     async with called_service() as web:
         await web.start()
 
-        await web.run(30, is_pinned=True, shop=failing)
+        await web.run(30, is_marked=True, shop=failing)
 
         assert ((await web.status()).state, web.shares["2"]) == ("running", 50)
 

@@ -137,7 +137,7 @@ class Progress:
             row
             for row in rows
             if (row.version == rollout.version or row.version in rollout.baseline)
-            and not row.is_pinned
+            and not row.is_marked
         ]
         if not (rows and self.share):
             return
