@@ -92,7 +92,10 @@ _HTTP_PORT: Final = (
 )
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset(
-    (wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH, wire.RULE, wire.RULES)
+    (
+        *(wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH),
+        *(wire.RULE, wire.RULES, wire.LANES),
+    )
 )
 _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
 

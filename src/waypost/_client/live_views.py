@@ -102,6 +102,9 @@ class LiveView:
         """The service's routing rule. It changes together with the instances in ``view``."""
         self._next_rule: RoutingRule | None = None
         """The rule that takes effect with the next event of the watch."""
+        self.lanes: tuple[str, ...] = ()
+        """The service's lanes that have instances. They change in the same way as ``rule``."""
+        self._next_lanes: tuple[str, ...] = ()
         self.last_resort = LastResort(
             service, self.view, lambda: views.connection, lambda: self._notify([])
         )
@@ -252,7 +255,7 @@ class LiveView:
             if self._missing is not None and not (records := self._missing.still_valid(records)):
                 return
             self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
-            self.rule = self._views.cache.rule_of(known)
+            self.rule, self.lanes = self._views.cache.routing_of(known)
             self._notify(self.view.load(known.cluster, records, source))
             self.last_resort.recall(known.last_resort())
 
@@ -273,7 +276,7 @@ class LiveView:
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
-        self._next_rule = self.rule if since else None
+        self._next_rule, self._next_lanes = self.rule if since else None, ()
         ages_ms = site_ages_ms(self.cached()) if since or connection.welcome.sites else None
         watch = wire.Watch(
             self.service,
@@ -341,14 +344,17 @@ class LiveView:
             case wire.RULE:
                 self._next_rule = wire.decode_rule(body)
                 return
+            case wire.LANES:
+                self._next_lanes = wire.decode_lanes(body)
+                return
             case wire.BOOKMARK:
                 self.view.confirm(wire.decode_number(body))
                 reported = []
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return
-        if self.rule is not self._next_rule:
-            self.rule, self._saved_at = self._next_rule, 0.0
+        if self.rule is not self._next_rule or self.lanes != self._next_lanes:
+            self.rule, self.lanes, self._saved_at = self._next_rule, self._next_lanes, 0.0
         self._missing = None
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
@@ -521,7 +527,9 @@ class LiveView:
         known = self._views.cache.known(
             self.service, self.view.cluster, self.current_at_ms(), records, revision
         )
-        return replace(known, rule=self.rule, is_rule_known=True, expired=self._expired)
+        return replace(
+            known, rule=self.rule, lanes=self.lanes, is_rule_known=True, expired=self._expired
+        )
 
 
 class LiveViews:

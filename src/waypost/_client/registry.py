@@ -974,7 +974,9 @@ class Registry:
         age = max(0.0, time.time() - known.as_of_ms / 1000)
         # The rule may be on disk, and only chooses among versions.
         has_versions = len({each.instance.version for each in known.records}) > 1
-        records = select(known.records, query, self._cache.rule_of(known) if has_versions else None)
+        records = select(
+            known.records, query, self._cache.routing_of(known)[0] if has_versions else None
+        )
         return ResolveResult(tuple(records), 0, age, source)
 
 

@@ -109,6 +109,8 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """False if the records come from a resolve request, whose response lacks the rule."""
     expired: list[Record] = []
     """The expired instances that were in use as a last resort."""
+    lanes: tuple[str, ...] = ()
+    """The lanes that have instances. They are known if the rule is known."""
     checksum: bytes = b""
     """The CRC-32 of the rest of the file."""
 
@@ -194,7 +196,7 @@ def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedServic
         return new
     registered = {record.instance.id for record in new.records}
     expired = [record for record in old.expired if record.instance.id not in registered]
-    return msgspec.structs.replace(new, rule=old.rule, expired=expired)
+    return msgspec.structs.replace(new, rule=old.rule, lanes=old.lanes, expired=expired)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -279,9 +281,10 @@ class ServiceCache:
         known = self._read(service)
         return None if known is None else (known, "disk")
 
-    def rule_of(self, known: CachedService) -> RoutingRule | None:
-        """Return the routing rule of a recalled entry, which may be known only on disk."""
-        return _with_rule_of(None if known.is_rule_known else self._read(known.service), known).rule
+    def routing_of(self, known: CachedService) -> tuple[RoutingRule | None, tuple[str, ...]]:
+        """Return the rule and the lanes of a recalled entry, which may be known only on disk."""
+        known = _with_rule_of(None if known.is_rule_known else self._read(known.service), known)
+        return known.rule, known.lanes
 
     def write_later(self, service: ServiceName, make: Callable[[], CachedService]) -> None:
         """Schedule writing a service's cache entry to disk.

@@ -17,6 +17,7 @@ from typing import Final, Literal
 import msgspec
 
 from waypost._protocol.claims import Claims
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.routing import RoutingRule
@@ -678,6 +679,18 @@ IdentityCommand = (
 )
 TrustCommand = Secure | Reopen | RotateSecret | FinishRotation | PutInvite | AdmitNode | DismissNode
 CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
+
+
+class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
+    """Store the declarations of one source. The command returns the number of changes."""
+
+    source: str
+    services: dict[ServiceName, DeclaredService] = {}
+    namespaces: dict[str, DeclaredNamespace] = {}
+    prunes: bool = False
+    """Whether to delete the source's earlier declarations that the command omits."""
+
+
 ServiceCommand = Deregister | SetHealth | Override | SetRouting
 """The commands with a ``service`` field that any client may send through ``ClientCore.write``."""
 Command = (
@@ -701,6 +714,7 @@ Command = (
     | TrustCommand
     | RaiseVersion
     | MarkRestored
+    | Apply
     | ActFor
 )
 SINCE_VERSION: Final[dict[type[Command], int]] = {}

@@ -9,6 +9,7 @@ every name with that prefix.
 
 import re
 from collections.abc import Callable, Collection
+from functools import partial
 from hashlib import sha256
 from typing import Final, Literal
 
@@ -17,7 +18,13 @@ import msgspec
 from waypost._protocol.claims import Claims
 from waypost._protocol.credentials import HEX_DIGITS_MIN, is_complete, is_random, secret_text
 from waypost.errors import Invalid, Unauthenticated, shortened
-from waypost.model import validate_service
+from waypost.model import (
+    is_lane,
+    qualified,
+    split_lane,
+    validate_namespace,
+    validate_service,
+)
 from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 
 IDENTITIES_MAX: Final = 16_000
@@ -85,6 +92,10 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the identity may read everything except keys and backups."""
     nomad: tuple[str, ...] = ()
     """The machines on which the identity may remove the services of Nomad's jobs."""
+    lanes: tuple[str, ...] = ()
+    """The services whose instances the identity may register, but only in a lane."""
+    namespace: str = ""
+    """The default namespace, which also applies to the names of services in these grants."""
 
 
 class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -156,6 +167,26 @@ def covers(patterns: Collection[str], name: str) -> bool:
     return name in patterns or covers_all(patterns, name)
 
 
+def covers_service(patterns: Collection[str], name: str) -> bool:
+    """Return True if any of the patterns matches a service. A service includes its lanes."""
+    return (
+        covers(patterns, name)
+        or covers(patterns, f"/{name}")
+        or (is_lane(name) and _names(patterns, split_lane(name)[0]))
+    )
+
+
+def _names(patterns: Collection[str], service: str) -> bool:
+    return service in patterns or f"/{service}" in patterns
+
+
+def may_register(grants: Grants, name: str) -> bool:
+    """Return True if the grants allow registering under a name, which may have a lane."""
+    return covers_service(grants.register, name) or (
+        is_lane(name) and covers_service(grants.lanes, name)
+    )
+
+
 def covers_all(patterns: Collection[str], beginning: str) -> bool:
     """Return True if one of the patterns matches every name with the given prefix."""
     for pattern in patterns:  # noqa: SIM110 - this is a hot path, and any() is twice as slow
@@ -168,6 +199,7 @@ def grants_text(grants: Grants) -> str:
     """Describe grants as a phrase that completes the sentence "The identity may ..."."""
     by_permission = {
         "register": grants.register,
+        "register lanes of": grants.lanes,
         "resolve": grants.resolve,
         "operate": grants.operate,
         "use the keys": grants.keys,
@@ -206,7 +238,7 @@ def validate_grants(grants: Grants) -> Grants:
         Invalid: There are too many patterns, or a pattern is malformed.
     """
     names = (grants.register, grants.resolve, grants.operate, grants.keys, grants.keys_read)
-    if sum(map(len, (*names, grants.agent, grants.nomad))) > PATTERNS_MAX:
+    if sum(map(len, (*names, grants.agent, grants.nomad, grants.lanes))) > PATTERNS_MAX:
         raise Invalid(
             f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
             "prefix, and grant that prefix followed by '*'.",
@@ -217,11 +249,15 @@ def validate_grants(grants: Grants) -> Grants:
             "Nomad removes only the services that it can see. Add --resolve '*' to --nomad.",
             field="grants",
         )
+    namespace = grants.namespace and validate_namespace(grants.namespace)
+    of_service = partial(_of_service, namespace)
     return msgspec.structs.replace(
         grants,
-        register=_canonical(grants.register),
-        resolve=_canonical(grants.resolve),
-        operate=_canonical(grants.operate),
+        namespace=namespace,
+        register=_canonical(grants.register, of_service),
+        lanes=_canonical(grants.lanes, of_service),
+        resolve=_canonical(grants.resolve, of_service),
+        operate=_canonical(grants.operate, of_service),
         keys=_canonical(grants.keys, _of_key),
         keys_read=_canonical(grants.keys_read, _of_key),
         agent=_canonical(grants.agent, str),
@@ -229,8 +265,11 @@ def validate_grants(grants: Grants) -> Grants:
     )
 
 
-def _of_service(pattern: str) -> str:
-    return pattern.lower() if pattern.endswith("*") else validate_service(pattern)
+def _of_service(namespace: str, pattern: str) -> str:
+    full = qualified(pattern, namespace)
+    full = full.lower() if full.endswith("*") else validate_service(full)
+    # Keep the slash for "no namespace", so that validating the result again does not change it.
+    return full if qualified(full, namespace) == full else f"/{full}"
 
 
 def _of_key(pattern: str) -> str:
@@ -238,9 +277,7 @@ def _of_key(pattern: str) -> str:
     return pattern + "*" if pattern.endswith("/") else pattern
 
 
-def _canonical(
-    patterns: tuple[str, ...], canonical: Callable[[str], str] = _of_service
-) -> tuple[str, ...]:
+def _canonical(patterns: tuple[str, ...], canonical: Callable[[str], str]) -> tuple[str, ...]:
     return tuple(sorted({canonical(_checked(pattern)) for pattern in patterns}))
 
 

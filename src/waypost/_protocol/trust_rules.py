@@ -208,9 +208,10 @@ def grants_for(rule: TrustRule, name: str) -> Grants:
     filled = {
         field: tuple(pattern.replace(NAME, name) for pattern in patterns)
         for field, patterns in msgspec.structs.asdict(rule.grants).items()
-        if not isinstance(patterns, bool)
+        if not isinstance(patterns, bool | str)
     }
-    return validate_grants(msgspec.structs.replace(rule.grants, **filled))
+    namespace = rule.grants.namespace.replace(NAME, name)
+    return validate_grants(msgspec.structs.replace(rule.grants, namespace=namespace, **filled))
 
 
 def is_safe_url(url: str) -> bool:

@@ -169,6 +169,11 @@ RULE: Final = 53
 
 The rule takes effect together with the watch's next snapshot, changes or bookmark.
 """
+LANES: Final = 56
+"""The frame kind with which a node sends the lanes of a watched service.
+
+A watch starts without lanes. They take effect together with the watch's next event, like a rule.
+"""
 RULES: Final = 60
 """The frame kind that carries routing rules by service name, in a watch of all services.
 
@@ -984,6 +989,7 @@ decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_load = msgspec.msgpack.Decoder(LoadReport).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
 decode_rule = msgspec.msgpack.Decoder(RoutingRule | None).decode
+decode_lanes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_rules = msgspec.msgpack.Decoder(dict[ServiceName, RoutingRule | None]).decode
 decode_rollout = msgspec.msgpack.Decoder(RolloutRequest).decode
 decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode

@@ -7,7 +7,8 @@ the history, snapshots and responses can share a record without copies or locks.
 An instance is identified by ``(service, id)``. Service names are case-insensitive but are displayed
 as they were registered, so ``Orders`` and ``orders`` are the same service. A name can be any text
 without control characters, but only DNS labels work with every API. A name may have a namespace, as
-in ``team-a/orders``, which can also be written in DNS order as ``orders.team-a``.
+in ``team-a/orders``, which can also be written in DNS order as ``orders.team-a``. The instances
+in a lane have a name of their own, such as ``team-a/orders~fix-42``.
 
 This module performs no I/O and reads no clock. ``validate_instance`` enforces the limits on an
 instance when it enters the registry, and later code relies on that.
@@ -40,6 +41,16 @@ from waypost.model._limits import (
     WEIGHT_MAX,
     WHY_CHARS_MAX,
 )
+from waypost.model._names import LANE_MARK as LANE_MARK
+from waypost.model._names import dotted_name as dotted_name
+from waypost.model._names import is_lane as is_lane
+from waypost.model._names import lane_name as lane_name
+from waypost.model._names import namespace_of as namespace_of
+from waypost.model._names import qualified as qualified
+from waypost.model._names import split_lane as split_lane
+from waypost.model._names import validate_lane as validate_lane
+from waypost.model._names import validate_namespace as validate_namespace
+from waypost.model._names import written_name as written_name
 
 __all__ = [
     "Change",
@@ -124,10 +135,7 @@ NO_PORT = 1
 Port 1 belongs to the obsolete tcpmux protocol, so real services do not use it.
 """
 
-_LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 _CONTROL = re.compile(f"[{NAME_CONTROLS}]")
-_NAMESPACED = re.compile(rf"{_LABEL}/{_LABEL}")
-_DOTTED = re.compile(rf"({_LABEL})\.({_LABEL})")
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 _match_id = _ID.fullmatch
 _HOST = re.compile(r"[A-Za-z0-9:._%-]{1,253}")
@@ -343,20 +351,6 @@ def registered_name(records: Iterable[Record]) -> str:
     The result is "" if that instance used the canonical name.
     """
     return min(records, key=lambda record: record.instance.incarnation).instance.name
-
-
-def written_name(name: str) -> str:
-    """Convert ``orders.team-a`` to ``team-a/orders``, and return other names unchanged."""
-    found = "." in name and _DOTTED.fullmatch(name)
-    return f"{found[2]}/{found[1]}" if found else name
-
-
-def dotted_name(name: str) -> str:
-    """Convert ``team-a/orders`` to ``orders.team-a``, for protocols that forbid slashes."""
-    if not _NAMESPACED.fullmatch(name):
-        return name
-    namespace, _, label = name.partition("/")
-    return f"{label}.{namespace}"
 
 
 def validate_instance_id(instance_id: str) -> None:

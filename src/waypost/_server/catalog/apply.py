@@ -14,6 +14,7 @@ from waypost._protocol.commands import (
     ActFor,
     AddCredential,
     AdmitNode,
+    Apply,
     Attach,
     CloseLockSession,
     Command,
@@ -64,9 +65,11 @@ from waypost._protocol.commands import (
 )
 from waypost._server.catalog import (
     checks,
+    declarations,
     downtime,
     draft,
     events,
+    lanes,
     leases,
     lock_sessions,
     nodes,
@@ -105,7 +108,10 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
     # Bind the catalog with MethodType, which is faster to call than functools.partial.
     run_part = MethodType(_run_part, catalog)
+    had_lanes = bool(catalog.services.lanes)
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
+    if had_lanes or catalog.services.lanes:
+        lanes.announce_changed_lanes(catalog)
     if entry.changes:
         catalog.history.add(entry, entry.services() if applied.rerouted else applied.changed)
     if catalog.owners.owned:
@@ -154,6 +160,7 @@ COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     RegisterChecked: instance_commands.register_checked,
     SetHealth: instance_commands.set_health,
     Override: overrides.override,
+    Apply: declarations.apply,
     SetRouting: routing.set_routing,
     Deregister: instance_commands.deregister,
     ReapCheck: instance_commands.reap_check,

@@ -31,6 +31,7 @@ from waypost._server.catalog.checks import (
     known_states,
     set_checked,
 )
+from waypost._server.catalog.lanes import refusal_of_lane
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance
@@ -38,7 +39,7 @@ from waypost._server.catalog.tables.overrides import overridden
 from waypost._server.catalog.tables.services import ServiceEntry, unknown_service
 from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
-from waypost.model import InstanceId, Record, SessionId
+from waypost.model import LANE_MARK, InstanceId, Record, SessionId
 from waypost.model._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 
 INCARNATION_MAX = 2**53 - 1
@@ -66,6 +67,8 @@ def register(catalog: Catalog, command: Register) -> Outcome:
 
 def _register(catalog: Catalog, command: Register) -> Outcome:
     given = command.instance
+    if LANE_MARK in given.service and (refused := refusal_of_lane(catalog, given.service)):
+        return refused
     service = catalog.services.by_name.get(given.service)
     if service is None:
         service = ServiceEntry(given.service)

@@ -41,7 +41,7 @@ from waypost._protocol.commands import (
     Transact,
 )
 from waypost._protocol.health_checks import Check
-from waypost._protocol.identities import OPERATOR, covers
+from waypost._protocol.identities import OPERATOR, may_register
 from waypost._server.catalog.checks import CHECKS_MAX
 from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX
 from waypost._server.catalog.nodes import NODES_MAX
@@ -293,7 +293,7 @@ def _charge_of_check(
     key = command.service, command.id
     record = (catalog.service(command.service) or {}).get(command.id)
     share, writer = catalog.owners.owned.get(key), catalog.identities.by_name.get(name)
-    may_own = writer is not None and covers(writer.grants.register, command.service)
+    may_own = writer is not None and may_register(writer.grants, command.service)
     if record is None or (share is None and not may_own):
         return {}
     checks = {state.check.id: state.check for state in catalog.checks.own(key)}

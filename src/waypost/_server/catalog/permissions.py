@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from waypost._protocol import wire
 from waypost._protocol.commands import (
+    Apply,
     Attach,
     CheckKey,
     CloseLockSession,
@@ -44,7 +45,15 @@ from waypost._protocol.commands import (
     Transact,
 )
 from waypost._protocol.health_checks import NodeName, alias_target
-from waypost._protocol.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
+from waypost._protocol.identities import (
+    WITHOUT_TOKEN,
+    Grants,
+    Identity,
+    covers,
+    covers_all,
+    covers_service,
+    may_register,
+)
 from waypost._protocol.mcp_a2a.descriptions import read_description, text_of
 from waypost._protocol.trust_rules import rule_name_of
 from waypost.errors import Denied, Invalid
@@ -158,6 +167,7 @@ _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     SetHealth: "change the health of {}",
     Override: "override the weight, state or metadata of {}",
     SetRouting: "split the traffic of {}",
+    Apply: "declare these services and namespaces",
     Attach: "open or renew this session",
     Detach: "end this session",
     PutCheck: "set the health checks of {}",
@@ -200,7 +210,7 @@ def what_it_does(command: Command | Operation) -> str:
 
 
 def _may_change(grants: Grants, service: ServiceName) -> bool:
-    return covers(grants.register, service) or covers(grants.operate, service)
+    return may_register(grants, service) or covers_service(grants.operate, service)
 
 
 def _may_see(grants: Grants, service: ServiceName) -> bool:
@@ -210,7 +220,7 @@ def _may_see(grants: Grants, service: ServiceName) -> bool:
 
 def _may_call(grants: Grants, service: ServiceName) -> bool:
     """Return True if the grants allow reporting calls, which can roll a release back."""
-    return covers(grants.resolve, service) or _may_change(grants, service)
+    return covers_service(grants.resolve, service) or _may_change(grants, service)
 
 
 def _may_see_checks(grants: Grants, service: ServiceName) -> bool:
@@ -220,10 +230,10 @@ def _may_see_checks(grants: Grants, service: ServiceName) -> bool:
 def _may_register(identity: Identity, command: Register) -> bool:
     patterns, instance = identity.grants.register, command.instance
     return (
-        covers(patterns, instance.service)
+        may_register(identity.grants, instance.service)
         and (
             _RENAMING_KEYS.isdisjoint(instance.meta)
-            or all(covers(patterns, alias) for alias in _aliases(instance))
+            or all(covers_service(patterns, alias) for alias in _aliases(instance))
         )
         and (not command.session or _may_use_session(identity, command.session))
     )
@@ -236,8 +246,15 @@ def _may_override(identity: Identity, command: Override) -> bool:
         return _may_change(grants, command.service)
     # These keys can publish the instance under another name, which depends on the provider's keys.
     may_rename = any(key in _ALIASES or _MCP_KEY.fullmatch(key) for key in meta)
+    return covers_all(grants.register, "") if may_rename else may_register(grants, command.service)
+
+
+def _may_apply(identity: Identity, command: Apply) -> bool:
+    operate = identity.grants.operate
     return (
-        covers_all(grants.register, "") if may_rename else covers(grants.register, command.service)
+        not command.prunes
+        and all(covers_service(operate, name) for name in command.services)
+        and all(covers_all(operate, f"{name}/") for name in command.namespaces)
     )
 
 
@@ -272,7 +289,7 @@ def _may_use_session(identity: Identity, session: str) -> bool:
     alive, may be used by any identity that may register the instance's service.
     """
     if session.startswith(_LEASE):
-        return covers(identity.grants.register, _leased(session))
+        return may_register(identity.grants, _leased(session))
     if session.startswith(_LOCK_SESSION):
         return _may_use_lock_session(identity, session.removeprefix(_LOCK_SESSION))
     is_own = session.startswith(session_of(identity.name, ""))
@@ -371,7 +388,8 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
     Deregister: lambda who, command: _may_change(who.grants, command.service),
     SetHealth: lambda who, command: _may_change(who.grants, command.service),
     Override: _may_override,
-    SetRouting: lambda who, command: covers(who.grants.operate, command.service),
+    SetRouting: lambda who, command: covers_service(who.grants.operate, command.service),
+    Apply: _may_apply,
     Attach: lambda who, command: _may_use_session(who, command.session),
     Detach: _may_end_session,
     PutCheck: _may_set_check,

@@ -34,6 +34,8 @@ payload is a positional MessagePack array whose first element is the frame kind:
     35 Rules    [35, [[service, routing rule], ...]]
     36 Rerouted [36, floor revision, floor time, [change to a routing rule, ...]]
     37 Restored [37, [[cluster id, cluster time]]], if the registry was ever restored
+    38 Declared [38, [[service, declaration], ...]]
+    39 Namespaces [39, [[namespace, declaration], ...]]
 
 The frames appear in this order:
 
@@ -61,6 +63,7 @@ from zlib import crc32
 import msgspec
 
 from waypost._protocol.commands import Outcome
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.routing import RoutingRule
@@ -218,6 +221,14 @@ class _Rules(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
     rows: list[tuple[ServiceName, RoutingRule]]
 
 
+class _Declared(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
+    rows: list[tuple[ServiceName, DeclaredService]]
+
+
+class _Namespaces(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
+    rows: list[tuple[str, DeclaredNamespace]]
+
+
 class _Restored(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
     rows: list[tuple[str, int]]
 
@@ -293,6 +304,8 @@ _TableFrame = (
     | _Layers
     | _Gone
     | _Rules
+    | _Declared
+    | _Namespaces
     | _Restored
 )
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
@@ -398,6 +411,9 @@ def _captured(
     rules = catalog.routing_rules.copy()
     restores = [(catalog.restored_as, catalog.restored_ms)] if catalog.restored_as else []
     table_rows += len(layers) + len(gone) + len(rules) + len(restores)
+    declared = catalog.declarations.services.copy()
+    namespaces = catalog.declarations.namespaces.copy()
+    table_rows += len(declared) + len(namespaces)
     head = _SnapshotHead(
         MAGIC,
         FORMAT,
@@ -428,6 +444,8 @@ def _captured(
         map(_Layers, _batches(layers.items(), _CHECKED_PER_FRAME)),
         map(_Gone, _batches(gone.items())),
         map(_Rules, _batches(rules.items(), _CHECKED_PER_FRAME)),
+        map(_Declared, _batches(declared.items(), _CHECKED_PER_FRAME)),
+        map(_Namespaces, _batches(namespaces.items())),
         map(_Restored, _batches(restores)),
         _rerouted_frames(catalog.rule_history) if with_history else (),
         _history_frames(catalog.history) if with_history else (),
@@ -797,6 +815,10 @@ class _Loader:
                 self._catalog.overrides.gone.update(payload.rows)
             case _Rules():
                 self._catalog.routing_rules.update(payload.rows)
+            case _Declared():
+                self._catalog.declarations.services.update(payload.rows)
+            case _Namespaces():
+                self._catalog.declarations.namespaces.update(payload.rows)
             case _Restored():
                 for row in payload.rows:
                     self._catalog.restored_as, self._catalog.restored_ms = row

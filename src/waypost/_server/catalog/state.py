@@ -1,12 +1,13 @@
 """The catalog's data and read methods. All modifications go through the ``apply`` module."""
 
 from collections.abc import Callable, Iterator, Mapping
+from itertools import filterfalse
 
 import msgspec
 
 from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import AuthMode, covers
+from waypost._protocol.identities import AuthMode, may_register
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import without_mark
 from waypost._protocol.versions import NEWEST
@@ -15,6 +16,7 @@ from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.tables.checks import CheckTable
+from waypost._server.catalog.tables.declarations import DeclarationTable
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.catalog.tables.keys import KeyTable
@@ -35,6 +37,8 @@ from waypost.model import (
     Revision,
     ServiceName,
     SessionId,
+    is_lane,
+    lane_name,
 )
 
 
@@ -56,7 +60,7 @@ class Applied(msgspec.Struct):
     changed: dict[ServiceName, None] = {}
     """The services whose instances or routing rules changed."""
     rerouted: list[ServiceName] = []
-    """The services whose routing rules changed."""
+    """The services whose routing rules, lanes or declarations changed."""
     repeated: dict[int, Revision] = {}
     """A map from each duplicate write's position in the batch to its original revision."""
     touched: Touched | None = None
@@ -142,6 +146,7 @@ class Catalog:
         self.overrides = OverrideTable()
         self.routing_rules: dict[ServiceName, RoutingRule] = {}
         self.rule_history = RuleHistory()
+        self.declarations = DeclarationTable()
         self.keys = KeyTable()
         self.lock_sessions = LockSessionTable()
         self.events = EventLog()
@@ -225,8 +230,19 @@ class Catalog:
         return history.changes[-1].revision if history.changes else history.floor
 
     def service_names(self) -> list[ServiceName]:
-        """Return the sorted names of all services that have instances."""
-        return sorted(self.services.by_name)
+        """Return the sorted names of all services that have instances, without their lanes."""
+        names = self.services.by_name
+        return sorted(filterfalse(is_lane, names) if self.services.lanes else names)
+
+    def lanes(self, name: ServiceName) -> tuple[str, ...]:
+        """Return the sorted lanes of a service that have instances, if lanes are enabled."""
+        lanes = self.services.lanes.get(name, ())
+        return lanes if lanes and self.declarations.allows_lanes(name) else ()
+
+    def lane_names(self) -> list[ServiceName]:
+        """Return the sorted names of all lanes that have instances, such as ``orders~fix-42``."""
+        by_service = self.services.lanes.items()
+        return sorted(lane_name(service, lane) for service, lanes in by_service for lane in lanes)
 
     def records(self, name: ServiceName) -> Iterator[Record]:
         """Iterate over a service's current records. Later changes do not affect the iterator."""
@@ -248,7 +264,7 @@ class Catalog:
         owner = None if share is None else self.identities.by_name.get(share.owner)
         if owner is None or self.mode == "open":
             return True
-        return owner.grants.admin or covers(owner.grants.register, name)
+        return owner.grants.admin or may_register(owner.grants, name)
 
     def service_revision(self, name: ServiceName) -> Revision | None:
         """Return the revision of a service's latest change, or None if it has no instances."""
@@ -349,6 +365,7 @@ class Catalog:
         copy.services, copy.sessions = self.services.overlaid(), self.sessions
         copy.identities, copy.trust = self.identities, self.trust
         copy.checks, copy.nodes = self.checks.overlaid(), self.nodes.overlaid()
+        copy.declarations = self.declarations
         copy.overrides = self.overrides.overlaid()
         return copy
 

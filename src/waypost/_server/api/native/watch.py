@@ -46,6 +46,7 @@ class NativeWatch:
         "_catch_up_soon",
         "_connection",
         "_id",
+        "_lanes",
         "_rule",
         "_ruled",
         "_unsent",
@@ -75,6 +76,8 @@ class NativeWatch:
         self._ruled = ruled
         self._rule: RoutingRule | msgspec.UnsetType | None = msgspec.UNSET
         """The rule that was sent last."""
+        self._lanes: tuple[str, ...] = ()
+        """The lanes that were sent last."""
         self.reads = reads
         self._id = watch_id
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
@@ -155,13 +158,19 @@ class NativeWatch:
         self._connection.send(wire.BOOKMARK, self._id, wire.encode(revision))
 
     def _send_rule(self, revision: int) -> None:
-        """Send the current rule ahead of the event for ``revision``, unless the client has it.
+        """Send the rule and the lanes ahead of the event for ``revision``, if they have changed.
 
         A client that is ahead of this node keeps its own rule, which may be newer.
         """
-        if self._ruled and revision <= self.reads.revision:
-            catalog = self.reads.catalog
-            rule = catalog.routing(self._ruled) if catalog.shows(self._ruled) else None
+        if not self._ruled:
+            return
+        catalog = self.reads.catalog
+        is_shown = catalog.shows(self._ruled)
+        if (lanes := catalog.lanes(self._ruled) if is_shown else ()) != self._lanes:
+            self._lanes = lanes
+            self._connection.send(wire.LANES, self._id, wire.encode(lanes))
+        if revision <= self.reads.revision:
+            rule = catalog.routing(self._ruled) if is_shown else None
             if rule != self._rule:
                 self._rule = rule
                 self._connection.send(wire.RULE, self._id, wire.encode(_for_consumers(rule)))

@@ -17,7 +17,15 @@ from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.overlay import overlay
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost.errors import UnknownService
-from waypost.model import ChangeKind, InstanceId, InstanceKey, Record, Revision, ServiceName
+from waypost.model import (
+    ChangeKind,
+    InstanceId,
+    InstanceKey,
+    Record,
+    Revision,
+    ServiceName,
+    split_lane,
+)
 
 
 class ServiceEntry(Mapping[InstanceId, Record]):
@@ -92,6 +100,7 @@ class ServiceTable:
         "changed",
         "changes",
         "instance_count",
+        "lanes",
         "orphan_count",
         "orphaned",
     )
@@ -101,6 +110,10 @@ class ServiceTable:
         self.orphaned = {name: each for name, each in by_name.items() if each.orphans}
         self.orphan_count = sum(len(each.orphans) for each in self.orphaned.values())
         self.instance_count = sum(map(len, by_name.values()))
+        self.lanes: dict[ServiceName, tuple[str, ...]] = {}
+        """The sorted lanes that have instances, for each service that has such a lane."""
+        for name in by_name:
+            self._index_lane(name)
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
         self.changes = EntryChanges().changes
         """The changes made so far by the log entry being applied."""
@@ -113,6 +126,7 @@ class ServiceTable:
         copy = ServiceTable()
         copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)
         copy.orphaned = overlay(self.orphaned)
+        copy.lanes = overlay(self.lanes)
         return copy
 
     def __len__(self) -> int:
@@ -136,6 +150,7 @@ class ServiceTable:
             kind = "up"
             if not service.rows:
                 self.by_name[service.name] = service
+                self._index_lane(service.name)
             self.instance_count += 1
         elif before.suspect or record.suspect:
             if record.suspect and is_unconfirmed(before):
@@ -160,6 +175,7 @@ class ServiceTable:
         self.instance_count -= 1
         if not service.rows:
             del self.by_name[service.name]
+            self._index_lane(service.name)
         self.changes.append((service.name, "down", self.author, pack(last)))
 
     def touch(self, name: ServiceName, revision: Revision) -> None:
@@ -191,6 +207,16 @@ class ServiceTable:
         """
         for capture in self.captures:
             capture.keep(service.name)
+
+    def _index_lane(self, name: ServiceName) -> None:
+        """Update ``lanes`` after a name has been added to the table or removed from it."""
+        service, lane = split_lane(name)
+        if lane:
+            others = [each for each in self.lanes.get(service, ()) if each != lane]
+            if lanes := ([*others, lane] if name in self.by_name else others):
+                self.lanes[service] = tuple(sorted(lanes))
+            else:
+                del self.lanes[service]
 
     def _add_orphan(self, service: ServiceEntry, instance_id: InstanceId) -> None:
         service.orphans[instance_id] = True

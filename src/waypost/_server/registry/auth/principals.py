@@ -32,7 +32,7 @@ from waypost._protocol.identities import (
     OPERATOR,
     Grants,
     Identity,
-    covers,
+    covers_service,
     sha256_of,
 )
 from waypost._protocol.trust_rules import rule_name_of
@@ -143,7 +143,7 @@ class Principal:
         An empty service name checks for the grant on all services.
         """
         grants = self.identity.grants
-        return grants.admin or covers(grants.operate, service)
+        return grants.admin or covers_service(grants.operate, service)
 
     def may_inspect(self, service: ServiceName) -> bool:
         """Return True if the principal may see who calls a service and who has changed it."""

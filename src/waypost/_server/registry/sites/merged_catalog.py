@@ -55,7 +55,7 @@ class MergedCatalog:
         return False
 
     def service_names(self) -> list[ServiceName]:
-        elsewhere = (site.catalog.services.by_name for site in self._lookups.sites.values())
+        elsewhere = (site.catalog.service_names() for site in self._lookups.sites.values())
         return sorted({*self._here().service_names(), *chain(*elsewhere)})
 
     def records(self, name: ServiceName) -> Iterator[Record]:
@@ -77,6 +77,12 @@ class MergedCatalog:
         return (record.health, record.why) if record.site else self._here().declared(record)
 
     # Delegated to the local catalog
+
+    def lanes(self, name: ServiceName) -> tuple[str, ...]:
+        return self._here().lanes(name)
+
+    def lane_names(self) -> list[ServiceName]:
+        return self._here().lane_names()
 
     def routed_services(self) -> list[ServiceName]:
         return self._here().routed_services()

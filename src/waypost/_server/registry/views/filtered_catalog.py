@@ -165,6 +165,13 @@ class FilteredCatalog:
         names = self._whole.service_names()
         return names if self._shows_all else [name for name in names if self.shows(name)]
 
+    def lanes(self, name: ServiceName) -> tuple[str, ...]:
+        self.require(name)
+        return self._whole.lanes(name)
+
+    def lane_names(self) -> list[ServiceName]:
+        return list(filter(self.shows, self._whole.lane_names()))
+
     def records(self, name: ServiceName) -> Iterator[Record]:
         self.require(name)
         return self._whole.records(name)

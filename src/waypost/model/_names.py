@@ -1,0 +1,91 @@
+"""The parts of a service name: ``[NAMESPACE/]SERVICE[~LANE]``.
+
+The instances of a lane are stored under a name of their own. A lookup of the service therefore
+cannot return them, whichever API it uses.
+"""
+
+import re
+from typing import Final
+
+from waypost.errors import Invalid, shortened
+
+LANE_MARK: Final = "~"
+"""The separator of a service and its lane. It needs no escaping in a URL or inside a shell word."""
+
+_LABEL: Final = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
+_NAMESPACED: Final = re.compile(rf"{_LABEL}/{_LABEL}")
+_DOTTED: Final = re.compile(rf"({_LABEL})\.({_LABEL})")
+_is_label: Final = re.compile(_LABEL).fullmatch
+
+
+def lane_name(service: str, lane: str) -> str:
+    """Return the name under which a service's instances in a lane are stored."""
+    return f"{service}{LANE_MARK}{lane}" if lane else service
+
+
+def split_lane(name: str) -> tuple[str, str]:
+    """Return the service and the lane in a name. The lane of an ordinary name is ""."""
+    service, _, lane = name.rpartition(LANE_MARK)
+    return (service, lane) if service and _is_label(lane) else (name, "")
+
+
+def is_lane(name: str) -> bool:
+    """Return True if a name refers to the instances of a service in a lane."""
+    return LANE_MARK in name and split_lane(name)[1] != ""
+
+
+def validate_lane(lane: str) -> str:
+    """Return a lane in lowercase, or raise ``Invalid`` unless it is a DNS label."""
+    return _validate_label(lane, "lane", "fix-42")
+
+
+def validate_namespace(namespace: str) -> str:
+    """Return a namespace in lowercase, or raise ``Invalid`` unless it is a DNS label."""
+    return _validate_label(namespace, "namespace", "staging")
+
+
+def namespace_of(name: str) -> str:
+    """Return the namespace in a canonical service name, or "" if the name has none."""
+    namespace, slash, _ = name.partition("/")
+    return namespace if slash else ""
+
+
+def qualified(name: str, namespace: str) -> str:
+    """Return the full name that a service name has for a process with a default namespace.
+
+    A name that has a namespace is unchanged. A leading slash stands for no namespace, so
+    ``/orders`` is the service ``orders``.
+    """
+    if name.startswith("/"):
+        return name[1:]
+    return name if not namespace or "/" in written_name(name) else f"{namespace}/{name}"
+
+
+def written_name(name: str) -> str:
+    """Convert ``orders.team-a`` to ``team-a/orders``, and return other names unchanged."""
+    if "." not in name:
+        return name
+    service, lane = split_lane(name)
+    found = _DOTTED.fullmatch(service)
+    return lane_name(f"{found[2]}/{found[1]}", lane) if found else name
+
+
+def dotted_name(name: str) -> str:
+    """Convert ``team-a/orders`` to ``orders.team-a``, for protocols that forbid slashes."""
+    if "/" not in name:
+        return name
+    service, lane = split_lane(name)
+    if not _NAMESPACED.fullmatch(service):
+        return name
+    namespace, _, label = service.partition("/")
+    return lane_name(f"{label}.{namespace}", lane)
+
+
+def _validate_label(text: str, field: str, example: str) -> str:
+    if not _is_label(text):
+        raise Invalid(
+            f"{shortened(text, 80)!r} is not a valid {field}. Use 1 to 63 letters, digits and "
+            f"inner hyphens, such as {example!r}.",
+            field=field,
+        )
+    return text.lower()
