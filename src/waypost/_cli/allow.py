@@ -45,6 +45,7 @@ _GRANT_OPTIONS: Final = {
         "SERVICE",
         "Allow registering this service. A pattern such as 'test-*' matches by prefix.",
     ),
+    "lanes": ("SERVICE", "Allow registering this service, but only in a lane."),
     "resolve": ("SERVICE", "Allow resolving this service. Use '*' for all services."),
     "operate": (
         "SERVICE",
@@ -59,14 +60,22 @@ _GRANT_OPTIONS: Final = {
 
 
 def grant_options(command: Callable[..., int | None]) -> Callable[..., int | None]:
-    """Add the options that list names, and pass their values to the command as ``grants``."""
+    """Add the options that list names and ``--namespace``, and pass their values as ``grants``."""
 
     @functools.wraps(command)
-    def with_grants(**options: Any) -> int | None:
-        grants = Grants(**{field: options.pop(field) for field in _GRANT_OPTIONS})
+    def with_grants(namespace: str, **options: Any) -> int | None:
+        patterns = {field: options.pop(field) for field in _GRANT_OPTIONS}
+        grants = Grants(namespace=namespace.lower(), **patterns)
         _refuse_lists(grants)
         return command(grants=grants, **options)
 
+    click.option(
+        "--namespace",
+        default="",
+        metavar="NAME",
+        help="The default namespace of the clients. It also applies to the services in the other "
+        "options, so '*' covers only this namespace.",
+    )(with_grants)
     for field, (metavar, text) in reversed(_GRANT_OPTIONS.items()):
         flag = f"--{field.replace('_', '-')}"
         click.option(flag, multiple=True, metavar=metavar, help=text)(with_grants)
@@ -75,7 +84,7 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
 
 def _refuse_lists(grants: Grants) -> None:
     """Reject ``--resolve a,b``, which would be one valid name and grant neither service."""
-    for field in "register", "resolve", "operate", "agent", "nomad":
+    for field in "register", "lanes", "resolve", "operate", "agent", "nomad":
         for name in getattr(grants, field):
             if "," in name:
                 repeated = " ".join(f"--{field} {each.strip()}" for each in name.split(",") if each)
@@ -169,8 +178,9 @@ def allow(
     if expires is not None and not round(expires * 1000):
         raise click.UsageError("--expires must be at least 1ms. Omit it for a permanent token.")
     grants = msgspec.structs.replace(grants, admin=admin, viewer=viewer)
-    if grants == Grants():
-        grants = Grants(register=() if name in WITHOUT_TOKEN else (name,), resolve=("*",))
+    if grants == Grants(namespace=grants.namespace):
+        register = () if name in WITHOUT_TOKEN else (name,)
+        grants = msgspec.structs.replace(grants, register=register, resolve=("*",))
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
     sha256 = sha256_of(token) if token else b""
     if certificate_name:
@@ -275,17 +285,18 @@ async def _allow(
         return exits.OK
     changed = "allowed" if state.outcome else "unchanged"
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
-    more = ""
+    more, namespace = "", request.grants.namespace
     if is_hidden:
         tokens = "keep their values" if request.ms else "are unchanged"
         more = f" Its tokens {tokens}. Run 'waypost rotate {request.name}' for a new one."
     if token:  # The user already has the token, so print a placeholder in its place.
-        more = f" Its clients connect with WAYPOST={connection_string_for('TOKEN', server, state)}"
+        text = connection_string_for("TOKEN", server, state, namespace)
+        more = f" Its clients connect with WAYPOST={text}"
     _report(
         f"Identity {request.name} is {changed}.{more}",
         changed,
         request.name,
-        registry=connection_string_for("", server, state),
+        registry=connection_string_for("", server, state, namespace),
     )
     if is_hidden and delivery.file is not None:
         warn(f"Identity {request.name} already exists, so {delivery.file} is left unchanged.")
@@ -352,10 +363,10 @@ async def _list(server: str) -> int:
     return exits.OK
 
 
-def connection_string_for(token: str, server: str, state: AccessState) -> str:
+def connection_string_for(token: str, server: str, state: AccessState, namespace: str = "") -> str:
     """Build a connection string from a token and the registry's advertised addresses."""
     addresses = state.addresses or parse_connection_string(server).addresses
-    return connection_text(token, addresses, state.fingerprint)
+    return connection_text(token, addresses, state.fingerprint, namespace)
 
 
 def _deliver_token(
@@ -365,7 +376,8 @@ def _deliver_token(
 
     Pipes and files get the same format as terminals, so the output works as an environment file.
     """
-    text = connection_string_for(token, server, state)
+    namespace = next((each.grants.namespace for each in state.identities if each.name == name), "")
+    text = connection_string_for(token, server, state, namespace)
     if delivery.is_token_only:
         deliver(token, delivery.file, {"name": name, "token": token})
     else:

@@ -179,8 +179,8 @@ def with_secret(server: str, secret_file: str) -> str:
     from waypost._server.pki.operator_token import operator_token
 
     secret = read_cluster_secret(secret_file)
-    addresses = parse_connection_string(server).addresses
-    return connection_text(operator_token(secret.operator_key), addresses, secret.fingerprint)
+    token, registry = operator_token(secret.operator_key), parse_connection_string(server)
+    return connection_text(token, registry.addresses, secret.fingerprint, registry.namespace)
 
 
 def json_option(command: _F) -> _F:

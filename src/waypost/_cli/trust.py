@@ -9,6 +9,7 @@ from waypost._cli.client_calls import run
 from waypost._cli.options import duration, json_option, pair, server_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
+from waypost._protocol.claims import NAME
 from waypost._protocol.identities import Grants, grants_text
 from waypost._protocol.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
 from waypost._protocol.wire import AccessRequest, Ended
@@ -31,7 +32,7 @@ def trust() -> None:
     metavar="NAME=GLOB",
     help="Require a claim. A nested claim's NAME is a JSON pointer. '*' and '{any}' match inside "
     "one segment, and a last segment '*' matches the rest. '{name}' matches the identity's name, "
-    "which the grants can use. Repeatable.",
+    "which the grants and --namespace can use. Repeatable.",
 )
 @click.option(
     "--subject", "subjects", multiple=True, metavar="GLOB", help="Short for --claim sub=GLOB."
@@ -111,7 +112,7 @@ def add(
     Without --resolve, the workloads can resolve all services, unless --agent is the only grant. The
     command warns if the node cannot load the issuer's keys, but still adds the rule.
     """
-    if not (grants.agent and grants == Grants(agent=grants.agent)):
+    if not (grants.agent and grants == Grants(agent=grants.agent, namespace=grants.namespace)):
         grants = msgspec.structs.replace(grants, resolve=grants.resolve or ("*",))
     required = {("sub", glob) for glob in subjects} | set(claims)
     rule = TrustRule(
@@ -151,7 +152,9 @@ def remove(name: str, server: str) -> int | None:
 async def _add(server: str, rule: TrustRule, *, replaces: bool) -> int:
     request = AccessRequest("trust", rule.name, replaces=replaces, rule=rule)
     state = await request_access(server, request)
-    text = connection_string_for("jwt:FILE", server, state)
+    # A namespace that depends on the claims is known only after the login.
+    namespace = "" if NAME in rule.grants.namespace else rule.grants.namespace
+    text = connection_string_for("jwt:FILE", server, state, namespace)
     if output.is_for_people():
         if state.ended != Ended():
             echo(f"The change ended {_ended_text(state.ended)}.")

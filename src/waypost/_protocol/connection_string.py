@@ -3,6 +3,7 @@
 The following forms are accepted:
 
     wpt_...@10.0.0.1:8300,10.0.0.2:8300#f00d...    a token, addresses and a fingerprint
+    wpt_...@10.0.0.1:8300/staging#f00d...          the same with a default namespace
     jwt:/run/token@10.0.0.1:8300#f00d...           a file with a JWT to log in with
     @/run/secrets/waypost                          a file that contains a connection string
     10.0.0.1:8300                                  addresses only
@@ -23,6 +24,7 @@ from waypost._protocol.credentials import is_random, without_misplaced_secret
 from waypost._protocol.identities import validate_token
 from waypost._protocol.static_instances import is_static
 from waypost.errors import Invalid, Unavailable, redacted
+from waypost.model import validate_namespace
 
 _SCHEME: Final = "waypost://"
 _JWT: Final = "jwt:"
@@ -33,6 +35,7 @@ The parser strips this prefix, so users can save the command's output to a file 
 """
 
 _SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
+_WITH_NAMESPACE: Final = re.compile(r"(.*[^/])/([\w-]{1,63})")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
 
 
@@ -47,6 +50,8 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     If a fingerprint is set, the client connects only to nodes whose certificate matches the
     fingerprint.
     """
+    namespace: str = ""
+    """The default namespace for the names of services, or "" if the string sets none."""
     jwt_file: Path | None = None
     """The file with the JWT that the client exchanges for a token, or None."""
     file: Path | None = None
@@ -95,9 +100,11 @@ def parse_connection_string(text: str) -> ConnectionString:
     return msgspec.structs.replace(found, file=file)
 
 
-def connection_text(token: str, addresses: Iterable[object], fingerprint: str) -> str:
-    """Format a connection string, omitting the token and the fingerprint if they are empty."""
-    text = f"{token}@{','.join(map(str, addresses))}#{fingerprint}"
+def connection_text(
+    token: str, addresses: Iterable[object], fingerprint: str, namespace: str = ""
+) -> str:
+    """Format a connection string, omitting the parts that are empty."""
+    text = f"{token}@{','.join(map(str, addresses))}{namespace and '/'}{namespace}#{fingerprint}"
     return text.removeprefix("@").removesuffix("#")
 
 
@@ -150,8 +157,13 @@ def _parse(text: str) -> ConnectionString:
             "'waypost trust add' printed.",
             field="address",
         )
+    namespace = ""
+    # A misplaced secret stays in the addresses, whose parser refuses it without quoting it.
+    if (found := _WITH_NAMESPACE.fullmatch(addresses)) and not is_random(found[2]):
+        addresses, namespace = found.groups()
     return ConnectionString(
         addresses=parse_addresses(addresses),
+        namespace=namespace and validate_namespace(namespace),
         token=token,
         fingerprint=fingerprint,
         jwt_file=jwt_file,

@@ -212,7 +212,8 @@ def grants_text(grants: Grants) -> str:
     phrases += [
         f"{permission} {' '.join(names)}" for permission, names in by_permission.items() if names
     ]
-    return "; ".join(phrases) or "do nothing"
+    text = "; ".join(phrases) or "do nothing"
+    return f"{text} (default namespace {grants.namespace})" if grants.namespace else text
 
 
 def validate_identity_name(name: str) -> None:

@@ -56,6 +56,8 @@ _SERVICE_NAME: Final = "[a-z0-9][a-z0-9_-]{0,62}"
 Service names ignore case, so uppercase letters would give two subjects the same service. Some APIs
 read '.' as the separator of a namespace.
 """
+_NAMESPACE: Final = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+"""The text that ``{name}`` matches if it becomes a part of a namespace, which is a DNS label."""
 _HOST_NAME: Final = f"[a-z0-9][a-z0-9._-]{{0,{NODE_CHARS_MAX - 1}}}"
 """The text that ``{name}`` matches otherwise, which includes the names of machines."""
 _OWNER_CLAIMS: Final = {
@@ -193,8 +195,10 @@ def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
 
 def _name_pattern(rule: TrustRule) -> str:
     grants = rule.grants
-    names_service = NAME in "".join((*grants.register, *grants.resolve, *grants.operate))
-    pattern = _SERVICE_NAME if names_service else _HOST_NAME
+    services = (*grants.register, *grants.lanes, *grants.resolve, *grants.operate)
+    pattern = _SERVICE_NAME if NAME in "".join(services) else _HOST_NAME
+    if NAME in grants.namespace:
+        pattern = _NAMESPACE
     return pattern.replace("a-z", "A-Za-z") if rule.lowercases_name else pattern
 
 

@@ -270,6 +270,10 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The host at which other machines reach the node, if the client connects over loopback."""
     traffic_ms: int = 0
     """The interval between traffic reports, or 0 if the node does not accept them."""
+    namespace: str = ""
+    """The default namespace of the connection's identity, or "" if it has none."""
+    has_namespaces: bool = False
+    """Whether any identity or trust rule has a default namespace."""
 
 
 class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):

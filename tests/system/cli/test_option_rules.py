@@ -38,13 +38,14 @@ rollout start: --to --steps --hold --instances --max-error-increase --max-slowdo
     --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
 rollout status: --wait
 ui: --port
-allow: --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
+allow: --lanes --namespace
+    --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
     --expires --certificate-name --replace --list --token-file --output --token-only
 rotate: --old --token-file --output --token-only
 revoke: --yes
 trust add: --issuer --audience --claim --subject --lowercase-name --register --resolve --operate
     --keys --keys-read --agent --nomad --lifetime --leeway --jwks-url --jwks-file --issuer-ca-file
-    --issuer-token-file --replace
+    --issuer-token-file --replace --lanes --namespace
 secure: --enforce --back --anyway
 audit: --since --by --seen --compare
 cluster init: --etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user

@@ -5,7 +5,11 @@ from pathlib import Path
 import pytest
 
 from waypost._protocol.addresses import parse_addresses
-from waypost._protocol.connection_string import parse_connection_string, without_token
+from waypost._protocol.connection_string import (
+    connection_text,
+    parse_connection_string,
+    without_token,
+)
 from waypost._protocol.identities import token_of
 from waypost.errors import Invalid, Unavailable, WaypostError
 
@@ -17,13 +21,17 @@ FINGERPRINT = "f00d" * 8
 @pytest.mark.parametrize("scheme", ["", "waypost://"])
 @pytest.mark.parametrize("token", ["", TOKEN])
 @pytest.mark.parametrize("fingerprint", ["", FINGERPRINT])
-def test_connection_string_is_parsed(scheme: str, token: str, fingerprint: str) -> None:
-    text = f"{scheme}{token}{token and '@'}a:1,b:2{fingerprint and '#'}{fingerprint}"
+@pytest.mark.parametrize("namespace", ["", "staging"])
+def test_connection_string_is_parsed(
+    scheme: str, token: str, fingerprint: str, namespace: str
+) -> None:
+    text = scheme + connection_text(token, ["a:1", "b:2"], fingerprint, namespace)
 
     found = parse_connection_string(text)
 
     assert found.addresses == parse_addresses("a:1,b:2")
     assert (found.token, found.fingerprint) == (token, fingerprint)
+    assert found.namespace == namespace
     assert found.present().token == token
 
 
@@ -48,7 +56,9 @@ def test_token_file_is_read_for_each_connection(tmp_path: Path) -> None:
         f"{TOKEN}x@a",
         f"{TOKEN}@",
         f"{TOKEN}@a:0",
-        f"{TOKEN}@a:1/b",
+        f"{TOKEN}@a:1/b/c",
+        f"{TOKEN}@a:1/-b",
+        f"{OTHER}@a:1/{TOKEN}",
         f"hunter2@a,{TOKEN}",
         f"{TOKEN}@a#f00d",
     ],

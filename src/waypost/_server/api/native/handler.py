@@ -511,6 +511,8 @@ class RequestHandler:
             self._node.age_ms if self._node.is_cut_off else 0,
             self._node.settings.public_host if is_loopback(self._client_address) else "",
             self._features.traffic.interval_ms if hello.traffic else 0,
+            "" if self._principal is None else self._principal.identity.grants.namespace,
+            self._node.catalog.identities.has_namespaces,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))
 

@@ -85,6 +85,7 @@ class IdentityTable:
     __slots__ = (
         "_ends_ms",
         "_forgets_ms",
+        "_with_namespace",
         "by_expired_hash",
         "by_name",
         "by_token_hash",
@@ -109,6 +110,8 @@ class IdentityTable:
         """The time at which the first token of each identity expires, if one does."""
         self._forgets_ms: dict[str, int] = {}
         """The time at which the first expired token of each identity is forgotten."""
+        self._with_namespace = 0
+        """The number of identities that have a default namespace."""
         self.rules: dict[str, TrustRule] = {}
         self.revoked: set[str] = set()
         """The names of the identities with ``is_revoked``."""
@@ -126,6 +129,11 @@ class IdentityTable:
         """The cluster time at which the next expired token is forgotten, or 0 if there is none."""
         self.logouts: dict[str, tuple[ConsoleSession, ...]] = {}
         """The console sessions that each identity has ended, oldest first."""
+
+    @property
+    def has_namespaces(self) -> bool:
+        """Whether any identity or trust rule has a default namespace."""
+        return self._with_namespace > 0 or any(r.grants.namespace for r in self.rules.values())
 
     def put(self, identity: Identity) -> None:
         """Add an identity, replacing any identity with the same name."""
@@ -160,6 +168,7 @@ class IdentityTable:
         return self.by_token_hash.get(sha256) or self.by_expired_hash.get(sha256)
 
     def _count(self, identity: Identity, sign: int) -> None:
+        self._with_namespace += sign * bool(identity.grants.namespace)
         if rule := rule_name_of(identity.name):
             self.identities_by_rule[rule] += sign
             self.tokens_by_rule[rule] += sign * len(identity.credentials)
