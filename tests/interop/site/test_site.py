@@ -37,7 +37,8 @@ def test_no_page_shows_unrendered_markdown() -> None:
     # The site's parser is stricter than GitHub's about fences, and about the blank line before a
     # list or a table. Strict mode reports neither.
     unrendered = re.compile(
-        r"```|^ *(?:[-*|]|\d\.) .*|<code>(?:python|sh|console|text)\n", re.MULTILINE
+        r"```|///[ <]|\[!WARNING|^ *(?:[-*|]|\d\.) .*|<code>(?:python|sh|console|text)\n",
+        re.MULTILINE,
     )
     for page in PAGES:
         html = (SITE / page.with_suffix(".html")).read_text()
@@ -83,13 +84,32 @@ def test_pages_load_completely_and_only_from_the_site(url: str) -> None:
     assert {request for request in requests if not request.startswith(url)} == set()
 
 
-def test_search_finds_a_guide(url: str) -> None:
+@pytest.mark.parametrize(
+    ("word", "page"),
+    [
+        ("canary", "rollouts"),
+        ("staging", "environments"),
+        ("ingress", "gateways"),
+        ("golang", "languages"),
+        ("gitops", "gitops"),
+    ],
+)
+def test_search_finds_a_guide(url: str, word: str, page: str) -> None:
     with chromium() as browser:
         browser.goto(url)
         browser.get_by_role("button", name="Search").first.click()
-        browser.get_by_role("combobox").fill("canary")
+        browser.get_by_role("combobox").fill(word)
 
-        expect(browser.locator("a[href*='rollouts.html?h=']").first).to_be_visible()
+        expect(browser.locator(f"a[href*='{page}.html?h=']").first).to_be_visible()
+
+
+def test_first_screen_shows_installation_and_code(url: str) -> None:
+    with chromium() as browser:
+        browser.set_viewport_size({"width": 1280, "height": 720})
+        browser.goto(url)
+
+        for text in ("pip install", "waypost.asgi.registered"):
+            expect(browser.locator("code", has_text=text).first).to_be_in_viewport()
 
 
 @pytest.mark.parametrize("page", ["tutorials/quickstart", "how-to/cluster", "how-to/http"])
