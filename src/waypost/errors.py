@@ -127,7 +127,7 @@ class Rejected(WaypostError):
 class UnknownService(Rejected):
     """The service has no registered instances.
 
-    Check the name with ``waypost services``, or register an instance.
+    Check the name with ``waypost list services``, or register an instance.
     """
 
     code = "unknown-service"

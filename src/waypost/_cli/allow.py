@@ -143,7 +143,7 @@ class _Delivery(msgspec.Struct, frozen=True):
 @click.option(
     "--replace", is_flag=True, help="Replace the permissions or the expiry of an existing identity."
 )
-@click.option("--list", "lists", is_flag=True, help="List all identities and their permissions.")
+@click.option("--list", "lists", is_flag=True, hidden=True)
 @_token_options
 @server_option
 @json_option
@@ -171,7 +171,7 @@ def allow(
     without a token on the node's machine, and 'dns' to DNS clients.
     """
     if lists == bool(name):
-        raise click.UsageError("Specify either the NAME of an identity or --list.")
+        raise click.UsageError("Give the NAME of an identity, or run 'waypost list identities'.")
     if not name:
         return run(_list(server), "list the identities", server)
     validate_identity_name(name)
@@ -192,6 +192,14 @@ def allow(
         f"create the identity {name}",
         server,
     )
+
+
+@click.command()
+@server_option
+@json_option
+def list_identities(server: str) -> int | None:
+    """List the identities and their grants."""
+    return run(_list(server), "list the identities", server)
 
 
 @click.command(short_help="Issue a new token for an identity.")

@@ -23,46 +23,62 @@ from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
 from waypost.errors import WaypostError, did_you_mean, redacted
 
-COMMANDS: Final = {
-    "serve": "waypost._cli.serve.command:serve",
-    "agent": "waypost._cli.agent:agent",
-    "leave": "waypost._cli.leave:leave",
-    "force-leave": "waypost._cli.leave:force_leave",
-    "register": "waypost._cli.register.command:register",
-    "resolve": "waypost._cli.resolve:resolve",
+GROUPS: Final = {
+    "Get started": {
+        "serve": "waypost._cli.serve.command:serve",
+        "demo": "waypost._cli.demo:demo",
+        "ui": "waypost._cli.ui:ui",
+        "doctor": "waypost._cli.doctor:doctor",
+    },
+    "Look at services": {
+        "list": "waypost._cli.lists:list_group",
+        "resolve": "waypost._cli.resolve:resolve",
+        "watch": "waypost._cli.watch:watch",
+        "history": "waypost._cli.history:history",
+        "top": "waypost._cli.top:top",
+    },
+    "Register and steer services": {
+        "register": "waypost._cli.register.command:register",
+        "deregister": "waypost._cli.instance_state:deregister",
+        "drain": "waypost._cli.instance_state:drain",
+        "undrain": "waypost._cli.instance_state:undrain",
+        "override": "waypost._cli.override:override",
+        "split": "waypost._cli.split:split",
+        "rollout": "waypost._cli.rollout:rollout",
+        "report": "waypost._cli.report.command:report",
+    },
+    "Control access": {
+        "allow": "waypost._cli.allow:allow",
+        "rotate": "waypost._cli.allow:rotate",
+        "revoke": "waypost._cli.allow:revoke",
+        "trust": "waypost._cli.trust:trust",
+        "secure": "waypost._cli.allow:secure",
+        "ca": "waypost._cli.ca:ca",
+        "audit": "waypost._cli.audit:audit",
+    },
+    "Run the registry": {
+        "status": "waypost._cli.services:status",
+        "cluster": "waypost._cli.cluster:cluster",
+        "snapshot": "waypost._cli.snapshot:snapshot",
+        "bench": "waypost._cli.bench.command:bench",
+    },
+    "Connect other systems": {
+        "agent": "waypost._cli.agent:agent",
+        "leave": "waypost._cli.leave:leave",
+        "force-leave": "waypost._cli.leave:force_leave",
+        "xds-bootstrap": "waypost._cli.xds_bootstrap:xds_bootstrap",
+        "sync": "waypost._cli.sync:sync",
+    },
+}
+"""The import path of each subcommand, in the groups and the order of ``--help``."""
+ALIASES: Final = {
     "services": "waypost._cli.services:services",
     "checks": "waypost._cli.services:checks",
-    "watch": "waypost._cli.watch:watch",
-    "history": "waypost._cli.history:history",
-    "top": "waypost._cli.top:top",
-    "report": "waypost._cli.report.command:report",
-    "deregister": "waypost._cli.instance_state:deregister",
-    "drain": "waypost._cli.instance_state:drain",
-    "undrain": "waypost._cli.instance_state:undrain",
-    "override": "waypost._cli.override:override",
-    "split": "waypost._cli.split:split",
-    "rollout": "waypost._cli.rollout:rollout",
-    "status": "waypost._cli.services:status",
-    "ui": "waypost._cli.ui:ui",
-    "allow": "waypost._cli.allow:allow",
-    "rotate": "waypost._cli.allow:rotate",
-    "revoke": "waypost._cli.allow:revoke",
-    "trust": "waypost._cli.trust:trust",
-    "secure": "waypost._cli.allow:secure",
-    "ca": "waypost._cli.ca:ca",
-    "audit": "waypost._cli.audit:audit",
-    "cluster": "waypost._cli.cluster:cluster",
-    "snapshot": "waypost._cli.snapshot:snapshot",
-    "sync": "waypost._cli.sync:sync",
-    "doctor": "waypost._cli.doctor:doctor",
-    "demo": "waypost._cli.demo:demo",
-    "bench": "waypost._cli.bench.command:bench",
-    "xds-bootstrap": "waypost._cli.xds_bootstrap:xds_bootstrap",
 }
-"""The import path of each subcommand.
-
-``--help`` lists the subcommands in this order, so the basic commands come first.
-"""
+"""The short forms of commands, which ``--help`` omits."""
+COMMANDS: Final = {
+    name: path for group in GROUPS.values() for name, path in group.items()
+} | ALIASES
 SERVER_COMMANDS: Final = {
     "serve": "Run a registry node.",
     "agent": "Serve the Consul API, DNS and xDS on this machine.",
@@ -91,8 +107,21 @@ class LazyCommands(click.Group):
     """A command group that imports its subcommands on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
-        """Return the subcommand names in the order of ``COMMANDS``."""
-        return list(COMMANDS)
+        """Return the subcommand names in the order of ``GROUPS``."""
+        return [name for name in COMMANDS if name not in ALIASES]
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write one section of the help for each group."""
+        width = max(map(len, COMMANDS))
+        for title, names in GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl(
+                    [
+                        (name.ljust(width), command.get_short_help_str(formatter.width))
+                        for name in names
+                        if (command := self.get_command(ctx, name))
+                    ]
+                )
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

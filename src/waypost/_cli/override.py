@@ -60,7 +60,7 @@ async def set_override(
     print_result(words, "override-set", name, instance_id)
 
 
-@override.command("list")
+@override.command("list", hidden=True)
 @click.argument("name", default="")
 @client_command("list the overrides")
 async def list_overrides(registry: "waypost.Registry", name: str) -> None:

@@ -137,7 +137,7 @@ async def _explain_none(registry: "waypost.Registry", name: str) -> None:
     registered = (await registry.resolve(name, health="any")).records
     if not registered:
         raise UnknownService(
-            "No instance is registered. Check the name with 'waypost services', or start a "
+            "No instance is registered. Check the name with 'waypost list services', or start a "
             "provider."
         )
     if resolvable(registered):

@@ -1,4 +1,4 @@
-"""The read-only commands ``waypost services``, ``checks`` and ``status``."""
+"""The read-only commands ``waypost list services``, ``checks`` and ``status``."""
 
 from typing import Final, cast
 
@@ -58,11 +58,11 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         output.print_table(("SERVICE", "INSTANCES", "USABLE", "LAST CHANGE"), rows, note)
 
 
-@click.command(short_help="Show the health checks of a service.")
+@click.command(short_help="List the health checks of a service.")
 @click.argument("name")
 @client_command("show the checks of {name!r}")
 async def checks(registry: "waypost.Registry", name: str) -> None:
-    """Show the health checks of the service NAME and their last output, worst status first.
+    """List the health checks of the service NAME and their last output, worst status first.
 
     \b
     Exit codes: 0 success, 3 registry unavailable.
@@ -90,7 +90,7 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
     elif not found.checks:
         echo(
             f"{name!r} has no health checks. Add one with 'waypost register --check', or check "
-            "the name with 'waypost services'."
+            "the name with 'waypost list services'."
         )
     else:
         rows = [

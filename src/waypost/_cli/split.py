@@ -63,8 +63,7 @@ async def split(
 ) -> None:
     """Set or show the percentage of calls that each version of the service NAME receives.
 
-    The percentages must add up to 100, and do not depend on the number of instances. Without NAME,
-    all splits are listed.
+    The percentages must add up to 100, and do not depend on the number of instances.
 
     \b
       waypost split orders 2.14=95 2.15=5
@@ -90,6 +89,13 @@ async def split(
     elif remove:
         await registry.remove_split(name)
     await _show(registry, name)
+
+
+@click.command()
+@client_command("list the splits")
+async def list_splits(registry: "waypost.Registry") -> None:
+    """List the splits of all services."""
+    await _list(registry)
 
 
 async def _list(registry: "waypost.Registry") -> None:

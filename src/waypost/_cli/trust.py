@@ -132,7 +132,7 @@ def add(
     return run(_add(server, rule, replaces=replace), f"add the trust rule {name}", server)
 
 
-@trust.command("list", short_help="List the trust rules.")
+@trust.command("list", hidden=True, short_help="List the trust rules.")
 @server_option
 @json_option
 def list_rules(server: str) -> int | None:

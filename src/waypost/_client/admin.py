@@ -37,7 +37,7 @@ async def request_cluster(server: str, request: wire.ClusterRequest) -> wire.Clu
 async def request_access(server: str, request: wire.AccessRequest) -> wire.AccessState:
     """Read or change identities and their grants."""
     return wire.decode_access_state(
-        await _request(server, wire.ACCESS, request, see="waypost allow --list")
+        await _request(server, wire.ACCESS, request, see="waypost list identities")
     )
 
 

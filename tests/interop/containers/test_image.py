@@ -85,7 +85,7 @@ def test_image_runs_unprivileged_and_advertises_a_reachable_address() -> None:
         podman(f"run --rm --env=WAYPOST={server} {IMAGE} register orders --port=80 --ttl=0")
 
         assert podman(f"exec {node} id -u") == "10001"
-        assert "orders" in podman(f"exec {node} waypost services")
+        assert "orders" in podman(f"exec {node} waypost list services")
         podman(f"stop {node}")
         assert podman(f"wait {node}") == "0"
     finally:

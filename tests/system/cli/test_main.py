@@ -1,15 +1,17 @@
 """Tests for the entry point of the ``waypost`` command."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.nodes import server_in_thread
 from tests.support.processes import Cli, NodeProcess
 from waypost import __version__
-from waypost._cli.main import COMMANDS
+from waypost._cli.main import ALIASES, COMMANDS, GROUPS
 
 HEAVY = ("asyncio", "httptools", "starlette", "httpx2", "rich", "uvloop", "msgspec")
 
@@ -48,8 +50,8 @@ def test_help_lists_every_command(cli: Cli) -> None:
     result = cli.run("--help")
 
     assert result.code == 0
-    for name in COMMANDS:
-        assert f"\n  {name} " in result.out
+    assert [title for title in GROUPS if f"\n{title}:\n" not in result.out] == []
+    assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set(ALIASES)
 
 
 @pytest.mark.parametrize(("group", "command"), [((), "serve"), (("cluster",), "status")])
@@ -116,3 +118,35 @@ def test_node_serves_with_closed_standard_streams(cli: Cli, tmp_path: Path) -> N
         )
 
         assert node.stop().code == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "other_spelling"),
+    [
+        ("services", "services"),
+        ("splits", "split"),
+        ("rollouts", "rollout list"),
+        ("overrides", "override list"),
+        ("identities", "allow --list"),
+        ("trust-rules", "trust list"),
+    ],
+)
+def test_each_list_keeps_its_other_spelling(cli: Cli, kind: str, other_spelling: str) -> None:
+    with server_in_thread() as thread:
+        server = ("--server", thread.server.native_address)
+        listed, other = cli.run("list", kind, *server), cli.run(*other_spelling.split(), *server)
+
+    assert listed.code == other.code == 0
+    assert json.loads(listed.out).keys() == json.loads(other.out).keys()
+
+
+def test_bash_completes_subcommands() -> None:
+    script = (
+        'eval "$(_WAYPOST_COMPLETE=bash_source waypost)"; COMP_WORDS=(waypost list ro); '
+        'COMP_CWORD=2; _waypost_completion waypost; echo "${COMPREPLY[@]}"'
+    )
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+
+    output = subprocess.check_output(["bash", "-c", script], env={"PATH": path}, text=True)
+
+    assert output == "rollouts\n"

@@ -27,7 +27,7 @@ leave: --http-port
 register: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
     --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from
 resolve: --one --policy --health --tag --zone --meta --consistency --max-stale --at
-services: --site
+list services: --site
 watch: --exec
 history: --id --since --limit
 drain: --deadline

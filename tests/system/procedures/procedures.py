@@ -274,7 +274,7 @@ def drain_instance(m: GuideMachines) -> None:
     assert m.call("b", "resolve", "web").code == 2
     assert "w1" in m.run("b", "waypost history NAME", "web").out
     assert "w1" in m.run("b", "waypost history --since 15m").out
-    m.run("b", "waypost checks NAME", "web")
+    m.run("b", "waypost list checks NAME", "web")
     m.run("c", undrain)
     assert m.call("c", "resolve", "web").code == 0
     m.run("a", deregister)

@@ -425,5 +425,5 @@ def _no_admin_left(table: IdentityTable, name: str, after: Identity | None) -> R
 def _unknown(name: str) -> Refused:
     return Refused(
         Rejected.code,
-        f"The identity {name!r} does not exist. Run 'waypost allow --list' to see all identities.",
+        f"The identity {name!r} does not exist. Run 'waypost list identities' to see the names.",
     )

@@ -86,7 +86,7 @@ def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
     if catalog.identities.rules.pop(command.name, None) is None:
         return Refused(
             Rejected.code,
-            f"The trust rule {command.name!r} does not exist. Run 'waypost trust list'.",
+            f"The trust rule {command.name!r} does not exist. Run 'waypost list trust-rules'.",
         )
     for identity in _identities_of(catalog, command.name):
         catalog.identities.put(_revoked(catalog, identity))

@@ -61,7 +61,7 @@ _State = Literal["lost", "suspect", "out of use"]
 _MESSAGES: Final[dict[_State, str]] = {
     "lost": (
         "There is no usable instance of {}, because the instances have expired or are critical. "
-        "Run 'waypost history NAME' and 'waypost checks NAME' to see why."
+        "Run 'waypost history NAME' and 'waypost list checks NAME' to see why."
     ),
     "suspect": (
         "Only suspect instances of {} are left, which consumers still call. Run "

@@ -66,8 +66,8 @@ many services.
 _NO_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
 UNKNOWN_TOKEN: Final = (
     "The token is unknown. It was revoked or replaced, or it belongs to another registry. If it "
-    "came from a JWT, log in again, which needs a rule in 'waypost trust list'. Otherwise, ask an "
-    "admin to create a new token with 'waypost rotate' or 'waypost allow'."
+    "came from a JWT, log in again, which needs a rule in 'waypost list trust-rules'. "
+    "Otherwise, ask an admin to create a new token with 'waypost rotate' or 'waypost allow'."
 )
 
 
