@@ -124,8 +124,6 @@ def _split_cells(change: PastSplit) -> "tuple[Text, str]":
     """Return the event and the reason for a change to a split."""
     split = change.split
     whys = [shares_text(split.shares) or ("no split" if split.rollout else "removed"), change.why]
-    if split.allows_pinning:
-        whys.append("pinning allowed")
     if split.rollout is not None and split.rollout.warning:
         whys.append(f"warning: {split.rollout.warning}")
     for role, names in witnesses_of(split).items():

@@ -15,7 +15,6 @@ from waypost._cli.terminal import echo, warn
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.preference import resolvable, tiers_of
 from waypost._protocol.routing import (
-    PIN_HEADER,
     RoutingRule,
     Split,
     rollout_text,
@@ -47,18 +46,12 @@ def _action(arguments: dict[str, Any]) -> str:
 @click.command(short_help="Split a service's traffic between its versions.")
 @click.argument("name", default="")
 @click.argument("shares", type=_share, nargs=-1, metavar="[VERSION=PERCENT]...")
-@click.option(
-    "--allow-pinning",
-    is_flag=True,
-    help=f"Let the request header '{PIN_HEADER}' select a version, even one without a share.",
-)
 @click.option("--remove", is_flag=True, help="Remove the split, so that all versions get calls.")
 @client_command(_action)
 async def split(
     registry: "waypost.Registry",
     name: str,
     shares: tuple[tuple[str, float], ...],
-    allow_pinning: bool,
     remove: bool,
 ) -> None:
     """Set or show the percentage of calls that each version of the service NAME receives.
@@ -75,8 +68,6 @@ async def split(
     """
     if remove and (shares or not name):
         raise click.UsageError("--remove takes only a service name. Give NAME and no shares.")
-    if allow_pinning and not shares:
-        raise click.UsageError("--allow-pinning is part of a split. Give the shares as well.")
     if len(dict(shares)) < len(shares):
         raise click.UsageError("A version has two shares. Name each version once.")
     if re.search(r"=[0-9.]+%?$", name) and not remove:
@@ -104,15 +95,10 @@ async def _list(registry: "waypost.Registry") -> None:
         output.print_json(listed)
     elif listed.splits:
         rows = (
-            (
-                each.service,
-                shares_text(each.shares) or "no split",
-                "allowed" if each.allows_pinning else "",
-                rollout_text(each),
-            )
+            (each.service, shares_text(each.shares) or "no split", rollout_text(each))
             for each in listed.splits
         )
-        output.print_table(("SERVICE", "SHARES", "PINNING", "ROLLOUT"), rows)
+        output.print_table(("SERVICE", "SHARES", "ROLLOUT"), rows)
     else:
         echo("There are no splits.")
     if listed.has_more:
@@ -133,7 +119,7 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
             (version or "(none)", _share_text(shown, version), str(healthy[version]))
             for version in dict.fromkeys([*shown.shares, *sorted(healthy)])
         )
-        notes = [f"The header '{PIN_HEADER}' may select a version."] if shown.allows_pinning else []
+        notes = list[str]()
         if not any(shown.shares.values()):
             exception = " except those with 0%" if shown.shares else ""
             notes.append(f"Calls go to the instances of all versions{exception}.")

@@ -46,9 +46,8 @@ _UNMEASURED: Final = (
     "take 20 s to appear."
 )
 _STRAY_CALLS: Final = (
-    "These versions have no share, but receive calls: {}. If this lasts over a minute, the calls "
-    "are pinned, the other versions are down, or a caller has an old split. Check the logs of "
-    "the gateways."
+    "These versions have no share, but receive calls: {}. If this lasts over a minute, the other "
+    "versions are down, or a caller has an old split. Check the logs of the gateways."
 )
 
 

@@ -16,9 +16,6 @@ from waypost.errors import Invalid
 from waypost.model import Revision, ServiceName
 from waypost.model._limits import RULE_ITEMS_MAX, TEXT_CHARS_MAX
 
-PIN_HEADER: Final = "waypost-version"
-"""The request header that selects a version, if the rule allows it."""
-
 _SUM_TOLERANCE: Final = 0.011
 """How far the sum of the shares may be from 100, so that three shares of 33.33 are valid."""
 
@@ -83,8 +80,6 @@ class RoutingRule(msgspec.Struct, frozen=True):
 
     After a rollout, only shares of 0 may be left. The unlisted versions then receive the calls.
     """
-    allows_pinning: bool = False
-    """Whether the header ``waypost-version`` may select a version, even one without a share."""
     rollout: Rollout | None = None
     """The rollout that set the shares, or None if an operator set them."""
     revision: Revision = 0
@@ -153,8 +148,6 @@ class Split(msgspec.Struct, frozen=True):
 
     If all percentages are 0, the unlisted versions receive the calls.
     """
-    allows_pinning: bool
-    """Whether the request header ``waypost-version`` may select a version."""
     rollout: Rollout | None
     """The rollout that set the shares, or None if an operator set them."""
     revision: Revision
@@ -174,7 +167,7 @@ def split_of(service: ServiceName, rule: RoutingRule | None, *, with_names: bool
     """Return a service's rule as the APIs show it, by default without the names of tenants."""
     rule = rule or RoutingRule({})
     rule = rule.for_history() if with_names else rule.anonymous()
-    return Split(service, rule.shares, rule.allows_pinning, rule.rollout, rule.revision)
+    return Split(service, rule.shares, rule.rollout, rule.revision)
 
 
 def shares_text(shares: dict[str, float]) -> str:

@@ -10,6 +10,7 @@ from tests.support.clients.xds.programs import (
     python_client,
 )
 from tests.support.clients.xds.providers import Provider
+from waypost._protocol.commands import Command
 from waypost._protocol.routing import RoutingRule
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
@@ -56,10 +57,13 @@ class Node:
         register = self._thread.server.registry.register(instance, ttl_ms=0, health=health)
         self._thread.submit(register).result()
 
-    def split(self, shares: dict[str, float], *, allows_pinning: bool = False) -> None:
+    def split(self, shares: dict[str, float]) -> None:
         """Set the split of ``orders``, or remove it if there are no shares."""
-        rule = RoutingRule(shares, allows_pinning) if shares else None
+        rule = RoutingRule(shares) if shares else None
         self._thread.submit(self._thread.server.features.routing.write("orders", rule)).result()
+
+    def write(self, command: Command) -> None:
+        self._thread.submit(self._thread.server.registry.write([command])).result()
 
     def stop(self) -> None:
         self._thread.stop()

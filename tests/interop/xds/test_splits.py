@@ -46,12 +46,12 @@ class Load:
 
 
 @contextmanager
-def under_load(caller: Caller, pin: str = "") -> Iterator[Load]:
+def under_load(caller: Caller, *baggage: str) -> Iterator[Load]:
     load, is_over = Load(), threading.Event()
 
     def call() -> None:
         while not is_over.is_set():
-            counts = caller.call(40, pin)
+            counts = caller.call(40, *baggage)
             load.total.update(counts)
             load.batches.append(set(counts))
 
@@ -78,35 +78,20 @@ def test_split_is_accurate_to_one_percentage_point(kind: str, node: Node, caller
 
 def test_no_call_fails_while_the_split_changes(kind: str, node: Node, caller: Caller) -> None:
     with under_load(caller) as load:
-        for allows_pinning in (False, True):
-            for shares, providers in (
-                ({"1": 100}, "a"),
-                ({"2": 100}, "bc"),
-                ({"1": 50, "2": 50}, "abc"),
-                ({"1": 100, "2": 0}, "a"),
-                ({"3": 100}, "abc"),
-                ({"2": 1, "3": 99}, "bc"),
-                ({}, "abc"),
-            ):
-                node.split(shares, allows_pinning=allows_pinning)
-                load.reaches(providers)
-        node.split({"1": 100}, allows_pinning=True)
+        for shares, providers in (
+            ({"1": 100}, "a"),
+            ({"2": 100}, "bc"),
+            ({"1": 50, "2": 50}, "abc"),
+            ({"1": 100, "2": 0}, "a"),
+            ({"3": 100}, "abc"),
+            ({"2": 1, "3": 99}, "bc"),
+            ({}, "abc"),
+        ):
+            node.split(shares)
+            load.reaches(providers)
+        node.split({"1": 100})
         for health, providers in (("critical", "bc"), ("passing", "a")):
             node.register("orders", "a", version="1", health=health, http=kind.startswith("envoy"))
             load.reaches(providers)
 
     assert set(load.total) == set("abc"), load.total
-
-
-def test_header_pins_a_call_only_while_the_rule_allows_it(node: Node, caller: Caller) -> None:
-    with under_load(caller, pin="2") as load:
-        for _ in range(3):
-            node.split({"1": 100})
-            load.reaches("a")
-            node.split({"1": 100}, allows_pinning=True)
-            load.reaches("bc")
-
-    assert set(load.total) == set("abc"), load.total
-    assert caller.call(20) == {"a": 20}
-    (failure,) = caller.call(3, pin="3")
-    assert failure.startswith(("UNAVAILABLE", "503"))

@@ -33,7 +33,7 @@ history: --id --since --limit
 drain: --deadline
 override remove: --weight --maintenance --meta
 override set: --weight --maintenance --meta
-split: --allow-pinning --remove
+split: --remove
 rollout start: --to --steps --hold --instances --max-error-increase --max-slowdown --warm-up
     --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
 rollout status: --wait

@@ -37,7 +37,7 @@ def test_old_versions_keep_their_proportions(cli: Cli, server: str, name: str) -
 
 
 def test_abort_restores_the_split(cli: Cli, server: str, name: str) -> None:
-    cli.run("split", name, "1=40", "2=60", "--allow-pinning", server=server)
+    cli.run("split", name, "1=40", "2=60", server=server)
     start(cli, server, name)
 
     assert cli.run("split", name, "3=100", server=server).code == 4
@@ -45,7 +45,6 @@ def test_abort_restores_the_split(cli: Cli, server: str, name: str) -> None:
 
     status = cli.run("rollout", "status", name, server=server)
     assert (status.code, status.json["shares"]) == (5, {"1": 40, "2": 60, "3": 0})
-    assert '"allows_pinning":true' in cli.run("split", name, server=server).out
 
 
 def test_every_action_may_be_repeated(cli: Cli, server: str, name: str) -> None:

@@ -19,7 +19,7 @@ def test_split_is_set_shown_listed_and_removed(
     for port, version in enumerate(("2.14", "2.14", "2.15", "2.16"), 1):
         registry.register("orders", port=port, version=version)
 
-    result = cli.run("split", "Orders", "2.14=95", "2.15=5%", "--allow-pinning", server=server)
+    result = cli.run("split", "Orders", "2.14=95", "2.15=5%", server=server)
     shown = cli.show("split", "orders", server=server).out
     listed = cli.show("split", server=server).out
     removed = cli.run("split", "orders", "--remove", server=server)
@@ -29,7 +29,7 @@ def test_split_is_set_shown_listed_and_removed(
     assert result.json["healthy"] == {"2.14": 2, "2.15": 1, "2.16": 1}
     rows = [line.split() for line in shown.splitlines()]
     assert rows[2:5] == [["2.14", "95%", "2"], ["2.15", "5%", "1"], ["2.16", "0%", "1"]]
-    assert ["orders", "2.14=95", "2.15=5", "allowed"] in map(str.split, listed.splitlines())
+    assert ["orders", "2.14=95", "2.15=5"] in map(str.split, listed.splitlines())
     assert (removed.code, removed.json["shares"]) == (0, {})
     assert registry.splits("orders").splits == []
 
@@ -89,7 +89,6 @@ def test_warning_names_the_version_that_receives_the_calls(
         ("bad 1=100 1=100", "two shares"),
         ("1=0 2=100", "not a service name"),
         ("bad 1=100 --remove", "only a service name"),
-        ("bad --allow-pinning", "Give the shares"),
     ],
 )
 def test_invalid_split_is_refused(cli: Cli, server: str, arguments: str, complaint: str) -> None:

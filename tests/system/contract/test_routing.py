@@ -44,9 +44,7 @@ async def test_every_node_has_the_same_history(cluster: Cluster, service: str) -
     for name in cluster.names:
         async with cluster.client(name) as client:
             await client.split(service, SHARES)
-        await cluster.up[name].features.routing.write(
-            service, RoutingRule({"2": 100}, False, rollout)
-        )
+        await cluster.up[name].features.routing.write(service, RoutingRule({"2": 100}, rollout))
 
     pages = []
     for server in cluster.up.values():

@@ -493,7 +493,7 @@ XDS: dict[str, tuple[str, ...]] = dict.fromkeys(
     ("StreamAggregatedResources", "DeltaAggregatedResources"), IN_ORDER
 )
 """The resource types that are requested with ``XDS_NAMES``, and then rejected, in each method."""
-_CLUSTERS = ["orders", "orders:v=" + TEXT, *XDS_NAMES]
+_CLUSTERS = ["orders", "orders~" + TEXT, "orders~a", *XDS_NAMES]
 XDS_REPORTS: dict[str, list[bytes]] = {
     reports.ACCESS_LOGS: [
         reports.access_logs(

@@ -26,12 +26,13 @@ from waypost._server.api.xds.resources import EDS, LDS, Kind, Resource
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.api.xds.stream import Response
 from waypost._server.api.xds.tunnel import Opening, Status, Tunnel
+from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
 from waypost._server.interop import protobuf
 from waypost._server.interop.protobuf import FieldValues
 from waypost._server.runtime.chunking import cooperatively
 
-RESOURCES_MAX: Final = 64
-"""The number of resources in an entry. A service has four, and two per version that is pinned."""
+RESOURCES_MAX: Final = 4 + 2 * LANES_PER_SERVICE_MAX
+"""The number of resources in an entry. A service has four, and two per lane."""
 FOLLOWED_MAX: Final = 256
 """The number of entries for which a stream saves refreshes. Few programs call more services."""
 PUSHED_S: Final = 3.0

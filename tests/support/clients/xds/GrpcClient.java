@@ -9,8 +9,8 @@ import java.util.concurrent.TimeUnit;
 /**
  * An ordinary Java gRPC client that contains no Waypost-specific code.
  *
- * <p>Each input line is a number of calls to make, optionally followed by the version to pin them
- * to. The program prints the provider that served each call.
+ * <p>Each input line is a number of calls to make, and a "|" before each of their baggage headers.
+ * The program prints the provider that served each call.
  */
 public class GrpcClient {
   static class Text implements MethodDescriptor.Marshaller<String> {
@@ -45,16 +45,16 @@ public class GrpcClient {
   public static void main(String[] arguments) {
     var channel = Grpc.newChannelBuilder(arguments[0], InsecureChannelCredentials.create()).build();
     for (var lines = new Scanner(System.in); lines.hasNextLine(); ) {
-      var words = lines.nextLine().split(" ");
+      var words = lines.nextLine().split("\\|");
       var metadata = new Metadata();
-      if (words.length > 1) {
-        metadata.put(Metadata.Key.of("waypost-version", Metadata.ASCII_STRING_MARSHALLER), words[1]);
+      for (int at = 1; at < words.length; at++) {
+        metadata.put(Metadata.Key.of("baggage", Metadata.ASCII_STRING_MARSHALLER), words[at]);
       }
-      var pinned =
+      var marked =
           ClientInterceptors.intercept(channel, MetadataUtils.newAttachHeadersInterceptor(metadata));
       var counts = new HashMap<String, Integer>();
       for (int calls = Integer.parseInt(words[0]); calls > 0; calls--) {
-        counts.merge(call(pinned), 1, Integer::sum);
+        counts.merge(call(marked), 1, Integer::sum);
       }
       System.out.println(new Gson().toJson(counts));
     }

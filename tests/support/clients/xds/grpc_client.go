@@ -1,5 +1,5 @@
 // An ordinary Go gRPC client that contains no Waypost-specific code.
-// Each input line is a number of calls to make, optionally followed by the version to pin them to.
+// Each input line is a number of calls to make, and a "|" before each of their baggage headers.
 // The program prints the provider that served each call.
 package main
 
@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
+	"strings"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/code"
@@ -28,11 +29,11 @@ func (textCodec) Unmarshal(data []byte, value any) error {
 	return nil
 }
 
-func call(channel *grpc.ClientConn, version string) string {
+func call(channel *grpc.ClientConn, baggage []string) string {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	if version != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "waypost-version", version)
+	for _, value := range baggage {
+		ctx = metadata.AppendToOutgoingContext(ctx, "baggage", value)
 	}
 	var provider string
 	err := channel.Invoke(ctx, "/test.Echo/Who", "", &provider, grpc.ForceCodec(textCodec{}))
@@ -49,11 +50,11 @@ func main() {
 	}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		var calls int
-		var version string
-		fmt.Sscan(lines.Text(), &calls, &version)
+		words := strings.Split(lines.Text(), "|")
+		fmt.Sscan(words[0], &calls)
 		counts := map[string]int{}
 		for ; calls > 0; calls-- {
-			counts[call(channel, version)]++
+			counts[call(channel, words[1:])]++
 		}
 		json.NewEncoder(os.Stdout).Encode(counts)
 	}

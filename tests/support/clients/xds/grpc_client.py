@@ -1,6 +1,6 @@
 """An ordinary Python gRPC client that contains no Waypost-specific code.
 
-Each input line is a number of calls to make, optionally followed by the version to pin them to. The
+Each input line is a number of calls to make, and a "|" before each of their baggage headers. The
 program prints the provider that served each call.
 """
 
@@ -15,8 +15,8 @@ def main() -> None:
         method = channel.unary_unary("/test.Echo/Who")
         for line in sys.stdin:
             counts: dict[str, int] = {}
-            count, *versions = line.split()
-            metadata = [("waypost-version", version) for version in versions]
+            count, *baggage = line.strip().split("|")
+            metadata = [("baggage", value) for value in baggage]
             for _ in range(int(count)):
                 try:
                     response = method(b"", timeout=5, metadata=metadata).decode()

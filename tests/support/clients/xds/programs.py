@@ -1,13 +1,13 @@
 """Run real xDS clients as processes that make calls and report which provider responded."""
 
+import http.client
 import json
 import os
 import subprocess
 import sys
-import urllib.error
-import urllib.request
 import zipfile
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
@@ -44,7 +44,7 @@ class Caller(Protocol):
         traceback: TracebackType | None,
     ) -> None: ...
 
-    def call(self, count: int, pin: str = "") -> CallCounts: ...
+    def call(self, count: int, *baggage: str) -> CallCounts: ...
 
     def log(self) -> str: ...
 
@@ -72,11 +72,13 @@ class GrpcClient(Program):
         script = 'mount --bind "$0" /etc/hosts; exec "$@"'
         self._command = ["unshare", "--mount", "sh", "-ec", script, str(file), *self._command]
 
-    def call(self, count: int, pin: str = "") -> CallCounts:
-        """Make ``count`` calls in sequence."""
+    def call(self, count: int, *baggage: str) -> CallCounts:
+        """Make ``count`` calls in sequence, with a header for each item of ``baggage``."""
         counts = Counter[str]()
         for done in range(0, count, CALLS_PER_COMMAND):
-            counts.update(self.command(f"{min(count - done, CALLS_PER_COMMAND)} {pin}"))
+            counts.update(
+                self.command("|".join([str(min(count - done, CALLS_PER_COMMAND)), *baggage]))
+            )
         return dict(counts)
 
 
@@ -125,33 +127,35 @@ class _Envoy(Program):
         command += ["--log-level", "warning", "--use-dynamic-base-id"]
         super().__init__(directory, command)
 
-    def call(self, count: int, pin: str = "") -> CallCounts:
+    def call(self, count: int, *baggage: str) -> CallCounts:
         """Send ``count`` requests in sequence."""
         counts: CallCounts = {}
         for _ in range(count):
-            response = self._get(f"http://{self.address}/", pin)
+            response = self._get(self.address, "/", *baggage)
             counts[response] = counts.get(response, 0) + 1
         return counts
 
     def request_admin(self, path: str) -> str:
         """Return a response of Envoy's admin API."""
-        return self._get(f"http://127.0.0.1:{self._admin}{path}")
+        return self._get(f"127.0.0.1:{self._admin}", path)
 
     def is_ready(self) -> bool:
         """Return True once Envoy has received its initial configuration."""
         return self.request_admin("/ready").startswith("LIVE")
 
     @staticmethod
-    def _get(url: str, pin: str = "") -> str:
-        request = urllib.request.Request(url, headers={"waypost-version": pin} if pin else {})
-        try:
-            with urllib.request.urlopen(request, timeout=5) as response:
-                return str(response.read().decode())
-        except urllib.error.HTTPError as error:
-            with error:
-                return f"{error.code}: {error.read().decode()}"
-        except OSError as error:
-            return str(error)
+    def _get(address: str, path: str, *baggage: str) -> str:
+        with closing(http.client.HTTPConnection(address, timeout=5)) as connection:
+            try:
+                connection.putrequest("GET", path)
+                for value in baggage:
+                    connection.putheader("baggage", value)
+                connection.endheaders()
+                response = connection.getresponse()
+                body = response.read().decode()
+            except OSError as error:
+                return str(error)
+        return body if response.status == 200 else f"{response.status}: {body}"
 
 
 class Envoy(_Envoy):

@@ -70,7 +70,7 @@ REQUESTS: list[tuple[str, dict[str, Any], Any]] = [
     (f"POST {INSTANCE}/weight", {}, {"weight": 1}),
     (f"PUT {INSTANCE}/maintenance", {}, {"why": "disk"}),
     (f"PUT {INSTANCE}/override", {}, {"weight": 1, "enabled": True, "meta": {"a": "b"}}),
-    ("PUT /api/v1/splits/web", {}, {"shares": {"a": 100}, "allows_pinning": True}),
+    ("PUT /api/v1/splits/web", {}, {"shares": {"a": 100}}),
     ("PUT /api/v1/rollouts/web", {}, {"version": "2", "steps": [1, 50], "hold_ms": 5}),
     (f"POST {INSTANCE}/health", {}, {"health": "passing", "why": "w"}),
     (f"PUT {INSTANCE}/checks/c", {}, {"kind": "ttl", "ttl": 9, "notes": "n"}),

@@ -17,7 +17,6 @@ from waypost._server.api.xds.endpoints import (
     localities_of,
     split_localities,
 )
-from waypost._server.api.xds.resources import assignments_of
 from waypost._server.catalog.rows import unpack
 from waypost._server.runtime.chunking import at_once, select_in_slices
 from waypost.model import PLAIN_QUERY, Instance
@@ -28,7 +27,7 @@ SHARES = {"stable": 95.0, "canary": 5.0, "bad": 0.0}
 
 
 async def deploy(server: LocalServer, ids: str) -> None:
-    await server.features.routing.set_split("web", SHARES, allows_pinning=True)
+    await server.features.routing.set_split("web", SHARES)
     (attachment,) = (await server.registry.write([Attach("s", "far", 60_000, 60_000)])).outcomes
     assert isinstance(attachment, int)
     for each in ids.split():
@@ -161,15 +160,6 @@ async def test_lists_without_weights_keep_only_the_suspects_in_use(server: Local
 
     await server.features.routing.clear("web")
     assert [each["port"] for each in (await server.request(path)).json()["instances"]] == [3]
-
-
-async def test_xds_call_can_be_pinned_to_a_suspect_version(server: LocalServer) -> None:
-    await deploy(server, "stable bad?")
-    catalog = server.node.catalog
-
-    pinned = at_once(assignments_of(catalog.records("web"), catalog.routing("web"))).pinned
-
-    assert b"127.0.0.1" in b"".join(pinned["bad"])
 
 
 async def test_rollout_waits_while_the_old_version_is_suspect(server: LocalServer) -> None:

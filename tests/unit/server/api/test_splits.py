@@ -43,7 +43,7 @@ async def connect(server: LocalServer) -> Peer:
 
 
 async def test_split_is_set_read_listed_and_removed(server: LocalServer) -> None:
-    body = {"shares": SHARES, "allows_pinning": True}
+    body = {"shares": SHARES}
     done = (await server.request(SPLIT, method="PUT", json=body)).json()
 
     split = {"service": "orders", **body, "rollout": None, "revision": done["revision"]}
@@ -56,7 +56,7 @@ async def test_split_is_set_read_listed_and_removed(server: LocalServer) -> None
 async def test_long_list_is_marked_as_incomplete(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(routing, "LISTED_BYTES_MAX", 150)
+    monkeypatch.setattr(routing, "LISTED_BYTES_MAX", 120)
     for name in "ba":
         await server.features.routing.set_split(name, SHARES)
 

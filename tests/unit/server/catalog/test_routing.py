@@ -57,7 +57,7 @@ def test_rule_precedes_and_outlives_instances() -> None:
     assert feed.catalog.service_revision("orders") == 3
     feed.one(Deregister("orders", "i-1"))
 
-    assert feed.catalog.routing("orders") == RoutingRule(SPLIT.shares, False, rolling().rollout, 3)
+    assert feed.catalog.routing("orders") == RoutingRule(SPLIT.shares, rolling().rollout, 3)
     check_invariants(feed.catalog)
 
 
@@ -151,7 +151,7 @@ def test_audit_log_records_operators_and_the_node(tmp_path: Path) -> None:
         lines = [json.loads(line) for chunk in trail.lines("") for line in chunk.splitlines()]
 
     what = {"what": "set-routing", "service": "orders"}
-    split = what | {"shares": SPLIT.shares, "allows_pinning": False}
+    split = what | {"shares": SPLIT.shares}
     step = {"rollout": "2", "state": "rolled_back", "step": 0, "why": "20% errors"}
     assert [(line["by"], *line["did"]) for line in lines] == [
         ("ops", split),

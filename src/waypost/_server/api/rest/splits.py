@@ -14,8 +14,6 @@ class SplitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     shares: dict[str, float]
     """The percentages by version, such as ``{"2.14": 95, "2.15": 5}``."""
-    allows_pinning: bool = False
-    """Whether the request header ``waypost-version`` may select a version."""
 
 
 async def list_splits(call: Call) -> Response:
@@ -27,9 +25,7 @@ async def get_split(call: Call) -> Response:
 
 
 async def put_split(call: Call, body: SplitBody) -> Response:
-    revision = await call.features.routing.set_split(
-        call.service, body.shares, allows_pinning=body.allows_pinning
-    )
+    revision = await call.features.routing.set_split(call.service, body.shares)
     return json_response(Done(revision))
 
 

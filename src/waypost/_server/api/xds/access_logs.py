@@ -33,7 +33,7 @@ from waypost._protocol.statuses import (
 from waypost._protocol.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
 from waypost._protocol.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.api.xds.messages import client_of, parse
-from waypost._server.api.xds.names import ROUTE_PREFIX, service_of, version_of
+from waypost._server.api.xds.names import MARKED_SUFFIX, ROUTE_PREFIX, catalog_name_of
 from waypost._server.api.xds.report_reader import (
     CHARS_PER_ENTRY,
     STEP_COST,
@@ -41,7 +41,7 @@ from waypost._server.api.xds.report_reader import (
     ReportReader,
 )
 from waypost._server.runtime.chunking import Steps
-from waypost.model import InstanceId, ServiceName
+from waypost.model import InstanceId, ServiceName, is_lane
 from waypost.model._limits import STRING_CHARS_MAX
 
 _DOWNSTREAM_END, _UPSTREAM_PERIODIC, _UPSTREAM_END = 6, 8, 9
@@ -81,7 +81,7 @@ _BUFFERED_MS: Final = 2_000
 
 _T = TypeVar("_T")
 _Target = tuple[ServiceName, InstanceId, str, bool]
-"""A service, an instance, its version, and whether the call was pinned to that version."""
+"""A service, an instance, its version, and whether the call was marked with a lane."""
 
 
 class AccessLogs(ReportReader):
@@ -107,10 +107,11 @@ class AccessLogs(ReportReader):
         """Count the entries of a ``StreamAccessLogsMessage``."""
         message = parse("StreamAccessLogsMessage", data)
         self.client, cost = self.client or client_of(message.identifier), 0
-        targets: dict[tuple[str, bytes], _Target | None] = {}
+        targets: dict[tuple[str, bytes, bool], _Target | None] = {}
         for entry in message.http_logs.log_entry:
             common = entry.common_properties
-            key = common.upstream_cluster, common.upstream_remote_address
+            is_marked = common.route_name.endswith(MARKED_SUFFIX)
+            key = common.upstream_cluster, common.upstream_remote_address, is_marked
             if key not in targets:
                 targets[key] = yield from _uncharged(self._find(*key))
                 cost += _LOOKUP_COST + len(key[0]) // CHARS_PER_ENTRY
@@ -131,7 +132,7 @@ class AccessLogs(ReportReader):
                 cost = 0
         yield cost
 
-    def _find(self, cluster: str, encoded_address: bytes) -> Steps[_Target | None]:
+    def _find(self, cluster: str, encoded_address: bytes, is_marked: bool) -> Steps[_Target | None]:
         """Return None if the cluster is not a service. The id is "" for an unknown address."""
         service = _service_of(cluster)
         steps = self._addresses_of(service) if service else None
@@ -140,7 +141,7 @@ class AccessLogs(ReportReader):
         address = parse("Address", encoded_address).socket_address
         found = addresses.find(join_host_port(address.address, address.port_value), _BUFFERED_MS)
         instance_id, version = found or ("", "")
-        return service, instance_id, version, bool(version_of(cluster))
+        return service, instance_id, version, is_marked or is_lane(service)
 
     def _count_attempt(self, target: _Target, common: Any, response: Any) -> None:
         cause = _cause_of(common)
@@ -185,10 +186,11 @@ class AccessLogs(ReportReader):
     def _count_call(self, target: _Target | None, common: Any, response: Any) -> None:
         cause, calls = _cause_of(common), self.tally.calls
         if target is None:
-            # Envoy logs no cluster for a call that has found no instance.
+            # Envoy logs no cluster for a call that has found no instance. The name of a route for
+            # marked calls is not the name of a cluster.
             route = common.route_name if cause == _NO_INSTANCE else ""
             cluster = route.removeprefix(ROUTE_PREFIX)
-            if cluster != route and (service := _service_of(cluster)) and not version_of(cluster):
+            if cluster != route and (service := _service_of(cluster)) and not is_lane(service):
                 calls[service, "no_instance"] += 1
             return
         service, _, _, is_marked = target
@@ -246,7 +248,7 @@ def _uncharged(steps: Steps[_T]) -> Generator[int, None, _T]:
 
 
 def _service_of(cluster: str) -> ServiceName:
-    return service_of(cluster) if len(cluster) <= STRING_CHARS_MAX else ""
+    return catalog_name_of(cluster) if len(cluster) <= STRING_CHARS_MAX else ""
 
 
 def _cause_of(common: Any) -> str:

@@ -30,7 +30,7 @@ from waypost._protocol.schemes import declares_tls
 from waypost._server.api.xds.names import sub_zone_of
 from waypost._server.registry.reads.split_weights import EXACT_TOTAL, fractions_of
 from waypost._server.runtime.chunking import Steps
-from waypost.model import Record, is_resolvable
+from waypost.model import Record
 
 HEALTHY: Final = 1
 UNHEALTHY: Final = 2
@@ -54,8 +54,6 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     zone: str
     site: str = ""
     version: str = ""
-    is_reserve: bool = False
-    """Whether the endpoint is unhealthy only because it is suspect, and others precede it."""
     uses_tls: bool = False
 
 
@@ -153,10 +151,9 @@ def endpoints_of(
         yield
         health, record = by_address.pop(address)
         zone, version = record.instance.zone, record.instance.version
-        is_reserve = health != HEALTHY and is_resolvable(record)
         uses_tls = declares_tls(record.instance)
         endpoints.append(
-            XdsEndpoint(*address, weight, health, zone, record.site, version, is_reserve, uses_tls)
+            XdsEndpoint(*address, weight, health, zone, record.site, version, uses_tls)
         )
     return endpoints
 

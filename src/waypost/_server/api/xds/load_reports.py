@@ -3,7 +3,7 @@
 A client reports the successes and errors of each locality, whose name contains the version. Every
 attempt counts, so a retry hides nothing, but each attempt also counts as a call. The reports have
 no instance, latency or status, and every status other than OK is an error. They omit the calls that
-found no connected instance.
+found no connected instance. A marked call is recognized only if it goes to its lane.
 
 See "LRS" in gRFC A27, and Envoy's ``lrs.proto`` and ``load_report.proto``.
 """
@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from waypost._protocol.statuses import UNKNOWN
 from waypost._server.api.xds.messages import client_of, parse
-from waypost._server.api.xds.names import service_of, version_in, version_of
+from waypost._server.api.xds.names import catalog_name_of, version_in
 from waypost._server.api.xds.report_reader import CHARS_PER_ENTRY, STEP_COST, ReportReader
 from waypost._server.api.xds.schema import encode
 from waypost.errors import Invalid
-from waypost.model import ServiceName
+from waypost.model import ServiceName, is_lane
 from waypost.model._limits import STRING_CHARS_MAX
 
 _AGE_S_MAX: Final = 3600
@@ -47,8 +47,8 @@ class LoadReports(ReportReader):
         self.client, self.age_s, cost = self.client or client_of(message), 0.0, 0
         for cluster in message.cluster_stats:
             name = cluster.cluster_name
-            if service := service_of(name) if len(name) <= STRING_CHARS_MAX else "":
-                interval, is_marked = cluster.load_report_interval, bool(version_of(name))
+            if service := catalog_name_of(name) if len(name) <= STRING_CHARS_MAX else "":
+                interval, is_marked = cluster.load_report_interval, is_lane(service)
                 age_s = min(interval.seconds + interval.nanos / 1e9, _AGE_S_MAX)
                 self.age_s = max(self.age_s, age_s)
                 if cluster.total_dropped_requests and not is_marked:

@@ -6,8 +6,8 @@ and is ignored here. A namespace can be written as ``orders.team-a`` or ``team-a
 Characters other than letters, digits and ``-._~/`` are percent-encoded, such as ``%3A`` for a
 colon.
 
-The cluster ``orders:v=2.15`` contains one version of a service, and receives the calls that are
-pinned to that version.
+The cluster ``orders~fix-42`` receives the calls that are marked with a lane. It is one of the
+resources of the service ``orders``, so it is updated in step with that service's routes.
 
 Each cluster has three variants, because Envoy has one protocol per cluster, and gRPC rejects some
 of Envoy's fields. Envoy uses ``orders`` for HTTP/1.1 and ``orders:h2`` for HTTP/2. The listener
@@ -21,51 +21,58 @@ from typing import Final, Literal
 from urllib.parse import quote, unquote
 
 from waypost.errors import Invalid
-from waypost.model import ServiceName, dotted_name, validate_service
+from waypost.model import ServiceName, dotted_name, is_lane, lane_name, split_lane, validate_service
 
 Variant = Literal["", "h2", "grpc"]
 HTTP1: Final = ""
 HTTP2: Final = "h2"
 GRPC: Final = "grpc"
 
-_VERSION: Final = ":v="
 ROUTE_PREFIX: Final = "waypost:"
 """The text before the cluster in a route's name, which distinguishes it from Envoy's own routes."""
+MARKED_SUFFIX: Final = ":marked"
+"""The end of the name of a route that leads marked calls to ordinary instances."""
 
 
 def service_of(name: str) -> ServiceName:
     """Return the service that a resource name refers to, or "" if the name is invalid."""
-    bare, _, port = name.partition(_VERSION)[0].partition(":")
+    return split_lane(catalog_name_of(name))[0]
+
+
+def lane_of(name: str) -> str:
+    """Return the lane that a resource name selects, or "" for the ordinary instances."""
+    return split_lane(catalog_name_of(name))[1]
+
+
+def catalog_name_of(name: str) -> ServiceName:
+    """Return the service and the lane in a resource name, or "" if the name is invalid."""
+    bare, _, port = name.partition(":")
     # "*" is the xDS wildcard, not a service name.
     if not (port.isdecimal() or port in (HTTP1, HTTP2, GRPC)) or bare == "*":
         return ""
     try:
-        return validate_service(unquote(bare))
+        found = validate_service(unquote(bare))
     except Invalid:
         return ""
-
-
-def version_of(name: str) -> str:
-    """Return the version that a resource name selects, or "" if it refers to the whole service."""
-    return unquote(name.partition(_VERSION)[2])
+    return "" if is_lane(split_lane(found)[0]) else found
 
 
 def variant_of(name: str) -> Variant:
     """Return the variant that a resource name selects."""
-    suffix = name.partition(_VERSION)[0].partition(":")[2]
+    suffix = name.partition(":")[2]
     return HTTP2 if suffix == HTTP2 else GRPC if suffix == GRPC else HTTP1
 
 
 def is_canonical(name: str) -> bool:
     """Return True if ``name_of`` returns this spelling for one of Envoy's clusters."""
     variant = variant_of(name)
-    return variant != GRPC and name == name_of(service_of(name), version_of(name), variant)
+    return variant != GRPC and name == name_of(service_of(name), lane_of(name), variant)
 
 
-def name_of(service: ServiceName, version: str = "", variant: Variant = HTTP1) -> str:
+def name_of(service: ServiceName, lane: str = "", variant: Variant = HTTP1) -> str:
     """Return a service's canonical resource name, as used in wildcard results and references."""
-    name = quote(dotted_name(service), safe="/") + (f":{variant}" if variant else "")
-    return name + _VERSION + quote(version) if version else name
+    name = quote(dotted_name(lane_name(service, lane)), safe="/")
+    return f"{name}:{variant}" if variant else name
 
 
 def sub_zone_of(version: str, weight: int) -> str:

@@ -1,7 +1,7 @@
 """Encode and cache the listener, route, cluster and endpoint resources of a service.
 
 The listener and Envoy's clusters depend only on the service name, and the endpoints depend on the
-instances and the split. If the rule allows pinning, each version also has routes and clusters. Each
+instances and the split. Each lane also has routes and clusters. Each
 resource is encoded once for all streams and cached until its service changes. Its version is a hash
 of its content, so it is the same on every node.
 
@@ -23,11 +23,11 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol import lane_patterns
 from waypost._protocol.name_caches import name_cache
-from waypost._protocol.routing import PIN_HEADER, RoutingRule
+from waypost._protocol.routing import RoutingRule
 from waypost._server.api.xds import policy
 from waypost._server.api.xds.endpoints import (
-    HEALTHY,
     Locality,
     XdsEndpoint,
     endpoints_of,
@@ -39,17 +39,19 @@ from waypost._server.api.xds.names import (
     GRPC,
     HTTP1,
     HTTP2,
+    MARKED_SUFFIX,
     ROUTE_PREFIX,
     is_canonical,
+    lane_of,
     name_of,
     service_of,
     variant_of,
-    version_of,
 )
 from waypost._server.api.xds.schema import TYPE_PREFIX, Message, encode, pack
+from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
-from waypost.model import Record, Revision, ServiceName
+from waypost.model import Record, Revision, ServiceName, lane_name, split_lane
 from waypost.model._limits import STRING_CHARS_MAX
 
 Kind = str
@@ -80,22 +82,11 @@ _MANAGER: Final = (
 _ROUTER: Final = "envoy.extensions.filters.http.router.v3.Router"
 _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
 log = logging.getLogger("waypost.api.xds")
-_NAMES_PER_SERVICE_MAX: Final = 96
+_NAMES_PER_SERVICE_MAX: Final = 48 + 6 * LANES_PER_SERVICE_MAX
 """The maximum number of cached resources per service.
 
 A client can append any port to a service name, so one service can have a very large number of
-resource names. The limit covers all variants for ``PINNED_MAX`` versions.
-"""
-PINNED_MAX: Final = 16
-"""The maximum number of versions per service to which a call can be pinned.
-
-Each version costs every client a cluster and its connections, and providers choose the versions.
-"""
-_UNAVAILABLE: Final = "unavailable"
-"""The version of an empty cluster, which fails the calls that are pinned to any other version.
-
-If another version responded, a test of the pinned version would pass without running it. A route
-with a direct response would be simpler, but grpc-js rejects it.
+resource names. The limit also covers the clusters and endpoints of each lane, in three variants.
 """
 _WARNED_MAX: Final = 1_000
 """The maximum number of services for which ``_warn_unreachable`` logs a warning.
@@ -119,13 +110,14 @@ class Resource(msgspec.Struct, frozen=True, gc=False):
 
 
 class Assignments(msgspec.Struct, frozen=True):
-    """The encoded localities of a service's clusters."""
+    """The data from the catalog that a resource depends on."""
 
-    whole: tuple[bytes, ...] = ()
-    pinned: dict[str, tuple[bytes, ...]] = {}
-    """The localities of each version to which a call can be pinned, in the order of the routes."""
-    replicated: frozenset[str] = frozenset()
-    """The versions whose clusters have several endpoints, where "" is the whole service."""
+    localities: tuple[bytes, ...] = ()
+    """The encoded localities of a service or a lane."""
+    has_peers: bool = False
+    """Whether the localities have several endpoints."""
+    lanes: tuple[str, ...] = ()
+    """The lanes that the routes refer to."""
 
 
 _EMPTY: Final = Assignments()
@@ -143,42 +135,46 @@ def encode_resource(
 def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
     manager = {
         "@type": _MANAGER,
-        "rds": {"route_config_name": name_of(service, "", GRPC), "config_source": _BY_ADS},
+        "rds": {
+            "route_config_name": name_of(service, lane_of(name), GRPC),
+            "config_source": _BY_ADS,
+        },
         "http_filters": [{"name": "router", "typed_config": {"@type": _ROUTER}}],
     }
     return {"name": name, "api_listener": {"api_listener": manager}}
 
 
 def _routes(name: str, service: ServiceName, assignments: Assignments) -> Message:
-    kinds = policy.GRPC_ROUTES if variant_of(name) == GRPC else policy.ENVOY_ROUTES
+    is_grpc, default = variant_of(name) == GRPC, lane_of(name)
+    targets = [(lane_patterns.pattern_of(lane), lane, "") for lane in assignments.lanes]
+    if not (is_grpc or default):
+        # A broken lane further down can fail these calls, so Envoy's log must identify them. gRPC
+        # reports by cluster, and a second cluster would double its connections.
+        targets.append((lane_patterns.ANY_LANE, "", MARKED_SUFFIX))
     routes: list[Message] = []
-    for version in (*assignments.pinned, ""):
-        for headers, variant, action in kinds:
-            cluster = name_of(service, version, variant)
-            match = {"prefix": "", "headers": [*_pin_headers(version), *headers]}
+    for pattern, lane, suffix in (*targets, ("", default, "")):
+        mark = {"name": lane_patterns.HEADER, "string_match": {"safe_regex": {"regex": pattern}}}
+        for headers, variant, action in policy.GRPC_ROUTES if is_grpc else policy.ENVOY_ROUTES:
+            cluster = name_of(service, lane, variant)
+            match = {"prefix": "", "headers": [mark, *headers] if pattern else headers}
             route = {"cluster": cluster, **action}
             # Only the route's name shows for which cluster Envoy has found no instance.
-            routes.append({"name": ROUTE_PREFIX + cluster, "match": match, "route": route})
+            routes.append({"name": ROUTE_PREFIX + cluster + suffix, "match": match, "route": route})
     everything = {"name": name_of(service), "domains": ["*"], "routes": routes}
     return {"name": name, "virtual_hosts": [everything]}
 
 
-def _pin_headers(version: str) -> list[Message]:
-    value = {"safe_regex": {"regex": ".+"}} if version == _UNAVAILABLE else {"exact": version}
-    return [{"name": PIN_HEADER, "string_match": value}] if version else []
-
-
 def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Message:
-    version, variant = version_of(name), variant_of(name)
+    lane, variant = lane_of(name), variant_of(name)
     if variant == GRPC:
-        endpoints = name_of(service, version)
+        endpoints = name_of(service, lane)
         fields: Message = {
             "lrs_server": {"self": {}},  # Makes gRPC send load reports.
-            **policy.grpc_cluster_policy(has_peers=version in assignments.replicated),
+            **policy.grpc_cluster_policy(has_peers=assignments.has_peers),
         }
     else:
         # If two clusters shared their endpoints, Envoy would wait for them to be sent again.
-        endpoints = name_of(service, version, variant)
+        endpoints = name_of(service, lane, variant)
         fields = policy.envoy_cluster_policy(variant, name_of(service))
     return {
         "name": name,
@@ -190,41 +186,16 @@ def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Messa
 
 
 def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
-    # A client may request a version after pinning has ended, until it receives the new routes.
-    # Its pinned calls are then balanced like any other.
-    version, localities = version_of(name), assignments.whole
-    if version and assignments.pinned:
-        localities = assignments.pinned.get(version, ())
-    return {"cluster_name": name, "endpoints": localities}
+    return {"cluster_name": name, "endpoints": assignments.localities}
 
 
 def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[Assignments]:
-    """Encode the localities of a service, and of each version to which a call can be pinned."""
+    """Encode the localities of a service or a lane."""
     endpoints = yield from endpoints_of(records, rule)
     split = None if rule is None else (yield from split_localities(rule, endpoints))
     usable = split or (yield from localities_of(endpoints))
-    whole = yield from _localities(usable)
-    replicated = {""} if sum(len(each.endpoints) for each in usable) > 1 else set[str]()
-    if rule is None or not rule.allows_pinning:
-        return Assignments(whole, replicated=frozenset(replicated))
-    by_version: dict[str, list[XdsEndpoint]] = {}
-    reserves: dict[str, list[XdsEndpoint]] = {}
-    for endpoint in endpoints:
-        if endpoint.version not in ("", _UNAVAILABLE):
-            if endpoint.health == HEALTHY:
-                by_version.setdefault(endpoint.version, []).append(endpoint)
-            elif endpoint.is_reserve:
-                trusted = msgspec.structs.replace(endpoint, health=HEALTHY)
-                reserves.setdefault(endpoint.version, []).append(trusted)
-        yield
-    by_version = reserves | by_version
-    pinned: dict[str, tuple[bytes, ...]] = {}
-    listed_first = sorted(sorted(by_version), key=lambda version: version not in rule.shares)
-    for version in sorted(listed_first[:PINNED_MAX]):
-        pinned[version] = yield from _localities((yield from localities_of(by_version[version])))
-        if len(by_version[version]) > 1:
-            replicated.add(version)
-    return Assignments(whole, pinned | {_UNAVAILABLE: ()}, frozenset(replicated))
+    has_peers = sum(len(each.endpoints) for each in usable) > 1
+    return Assignments((yield from _localities(usable)), has_peers)
 
 
 def _localities(localities: list[Locality]) -> Steps[tuple[bytes, ...]]:
@@ -257,6 +228,16 @@ def _endpoint(endpoint: XdsEndpoint) -> bytes:
     if endpoint.uses_tls:
         entry["metadata"] = policy.TLS_METADATA
     return encode("LocalityLbEndpoints", {"lb_endpoints": [entry]})
+
+
+def _uses_instances(kind: Kind, name: str) -> bool:
+    return kind == EDS or (kind == CDS and variant_of(name) == GRPC)
+
+
+def _names_in(catalog: CatalogReader) -> Iterable[str]:
+    """Return the resource names of the services that have instances, even if only in a lane."""
+    with_lanes = (split_lane(name)[0] for name in catalog.lane_names())
+    return map(name_of, dict.fromkeys([*catalog.service_names(), *with_lanes]))
 
 
 _BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignment}
@@ -295,29 +276,29 @@ class ResourceCache:
         service = service_of(name)
         if shielded := self.shielded(service):
             await shielded.prepare(kind, name)
-        if self._catalog().service(service) is None or (kind, name) in self._cache.get(service, ()):
+        if not self._is_known(service) or (kind, name) in self._cache.get(service, ()):
             return
-        if self._uses_instances(kind, name) and is_large(self._catalog().rows(service)):
-            before = self._prepared.get(service)
+        if _uses_instances(kind, name) and is_large(self._catalog().rows(self._source_of(name))):
+            source = self._source_of(name)
+            before = self._prepared.get(source)
             async with self._preparing:
                 catalog = self._catalog()
                 # If another stream has prepared the service meanwhile, that is recent enough.
                 is_needed = not before or self.is_outdated(kind, name)
-                if self._prepared.get(service) is before and is_needed:
-                    revision = catalog.service_revision(service)
-                    steps = assignments_of(catalog.records(service), self._rule(service))
-                    self._prepared[service] = revision, await in_slices(steps)
+                if self._prepared.get(source) is before and is_needed:
+                    revision = catalog.service_revision(source)
+                    steps = assignments_of(catalog.records(source), self._rule(source))
+                    self._prepared[source] = revision, await in_slices(steps)
         self.find(kind, name)
 
     def is_outdated(self, kind: Kind, name: str) -> bool:
         """Return True if a large service has changed since this resource was prepared."""
-        service = service_of(name)
-        if (shielded := self.shielded(service)) and shielded.is_outdated(kind, name):
+        if (shielded := self.shielded(service_of(name))) and shielded.is_outdated(kind, name):
             return True
-        prepared = self._prepared.get(service)
-        if prepared is None or not self._uses_instances(kind, name):
+        prepared = self._prepared.get(source := self._source_of(name))
+        if prepared is None or not _uses_instances(kind, name):
             return False
-        return prepared[0] != self._catalog().service_revision(service)
+        return prepared[0] != self._catalog().service_revision(source)
 
     def shielded(self, service: ServiceName) -> "ResourceCache | None":
         """Return the cache for a service's shielded tenant, or None if there is no such tenant."""
@@ -328,12 +309,18 @@ class ResourceCache:
         rule = self._catalog().routing(service)
         return rule if self._shielded or rule is None else rule.shielded()
 
-    def _uses_instances(self, kind: Kind, name: str) -> bool:
-        """Return True if a resource, or the set of clusters, depends on the instances."""
-        if kind == EDS or (kind == CDS and variant_of(name) == GRPC):
-            return True
-        rule = self._catalog().routing(service_of(name))
-        return kind != LDS and rule is not None and rule.allows_pinning
+    def _is_known(self, service: ServiceName) -> bool:
+        catalog = self._catalog()
+        return catalog.service(service) is not None or bool(catalog.lanes(service))
+
+    def _source_of(self, name: str) -> ServiceName:
+        """Return the name in the catalog whose instances a cluster has.
+
+        A client uses a lane's cluster until it receives the routes without that lane. The cluster
+        has the ordinary instances meanwhile, so that no call fails.
+        """
+        service, lane = service_of(name), lane_of(name)
+        return lane_name(service, lane) if lane in self._catalog().lanes(service) else service
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         """Return the resource with this name, or None if the name is not a valid service name.
@@ -346,10 +333,9 @@ class ResourceCache:
         service = service_of(name)
         if not service:
             return None
-        catalog = self._catalog()
         # Don't cache resources for unknown services, because clients can request any number of
         # names.
-        if catalog.service(service) is None:
+        if not self._is_known(service):
             self._prepared.pop(service, None)
             return encode_resource(kind, name, service)
         cached = self._cache.setdefault(service, {})
@@ -366,8 +352,10 @@ class ResourceCache:
         return bool(service and self._missing_sites(service))
 
     def _assignments(self, kind: Kind, name: str) -> Assignments:
-        catalog, service = self._catalog(), service_of(name)
-        if catalog.service(service) is None or not self._uses_instances(kind, name):
+        catalog, service = self._catalog(), self._source_of(name)
+        if kind == RDS and not lane_of(name):
+            return Assignments(lanes=catalog.lanes(service))
+        if catalog.service(service) is None or not _uses_instances(kind, name):
             return _EMPTY
         if service in self._prepared and is_large(catalog.rows(service)):
             return self._prepared[service][1]
@@ -380,20 +368,20 @@ class ResourceCache:
 
     def further_clusters(self, service: ServiceName) -> list[str]:
         """Return the names of Envoy's clusters for a service, except for the plain name."""
-        if not self.lists(name := name_of(service)):
+        if not self.lists(name_of(service)):
             return []
-        versions = "", *self._assignments(CDS, name).pinned
-        names = [name_of(service, each, variant) for each in versions for variant in (HTTP1, HTTP2)]
+        lanes = "", *self._catalog().lanes(service)
+        names = [name_of(service, each, variant) for each in lanes for variant in (HTTP1, HTTP2)]
         return names[1:]
 
     def lists(self, name: str) -> bool:
         """Return True if the name is the canonical name of a cluster that has instances."""
-        service, version = service_of(name), version_of(name)
+        service, lane = service_of(name), lane_of(name)
         catalog = self._catalog()
         # Envoy would request the endpoints of an overlong name, which would end its stream.
         is_valid = len(name) <= STRING_CHARS_MAX and is_canonical(name)
-        is_known = is_valid and catalog.service(service) is not None
-        if version and version not in self._assignments(CDS, name).pinned:
+        is_known = is_valid and self._is_known(service)
+        if lane and lane not in catalog.lanes(service):
             return False
         # Exclude names such as 'orders.SITE'. Such a name selects one site of a service and is not
         # a separate service.
@@ -401,7 +389,7 @@ class ResourceCache:
 
     def names(self) -> Iterable[str]:
         """Return the resource names of all services, for wildcard subscriptions."""
-        return map(name_of, self._catalog().service_names())
+        return _names_in(self._catalog())
 
     def forget(self, services: Collection[ServiceName]) -> None:
         if self._shielded:
@@ -473,4 +461,4 @@ class FilteredResources:
 
     def names(self) -> Iterable[str]:
         """Return the resource names of all visible services."""
-        return map(name_of, self._catalog().service_names())
+        return _names_in(self._catalog())

@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from waypost._server.api.xds.names import is_canonical, name_of, service_of
+from waypost._server.api.xds.names import is_canonical, lane_of, name_of, service_of
 from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, Kind, Resource
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
@@ -367,7 +367,7 @@ class Subscription(Generic[_Sent]):
             service = self.names[name] = service_of(name)
             self._by_service.setdefault(service, {})[name] = None
             self._note_service(service, is_subscribed=True)
-        if self.lists_all and ":" not in name:
+        if self.lists_all and ":" not in name and not lane_of(name):
             self._list_further(source, service_of(name))
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)

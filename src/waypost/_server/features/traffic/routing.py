@@ -57,11 +57,9 @@ class RoutingOperations:
             if (service or catalog.shows(name)) and (rule := catalog.stored_routing(name))
         ]
 
-    async def set_split(
-        self, service: str, shares: Mapping[str, float], *, allows_pinning: bool = False
-    ) -> Revision:
+    async def set_split(self, service: str, shares: Mapping[str, float]) -> Revision:
         """Replace a service's rule, or raise ``Rejected`` if its rollout is active."""
-        return await self.write(service, RoutingRule(dict(shares), allows_pinning))
+        return await self.write(service, RoutingRule(dict(shares)))
 
     async def clear(self, service: str) -> Revision:
         """Remove a service's rule if it has one, or raise ``Rejected`` if its rollout is active."""

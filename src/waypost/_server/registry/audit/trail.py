@@ -361,7 +361,7 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
 def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
     if rule is None:
         return {"removed": True}
-    fields: dict[str, Any] = {"shares": rule.shares, "allows_pinning": rule.allows_pinning}
+    fields: dict[str, Any] = {"shares": rule.shares}
     if (rollout := rule.rollout) is not None:
         fields |= {"rollout": rollout.version, "state": event_of(rule), "step": rollout.step}
         texts = {"why": "" if rollout.is_adjusted else rollout.why, "warning": rollout.warning}

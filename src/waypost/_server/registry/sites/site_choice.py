@@ -54,7 +54,7 @@ def is_same_split(a: RoutingRule | None, b: RoutingRule | None) -> bool:
     """Return True if two rules send the same calls to each version."""
     if a is None or b is None:
         return a is b
-    return (a.shares, a.allows_pinning) == (b.shares, b.allows_pinning)
+    return a.shares == b.shares
 
 
 def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]]) -> Weights:

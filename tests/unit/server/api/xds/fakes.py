@@ -3,7 +3,7 @@
 from collections import deque
 
 from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
-from waypost._server.api.xds.names import is_canonical, name_of, service_of, version_of
+from waypost._server.api.xds.names import is_canonical, lane_of, name_of, service_of
 from waypost._server.api.xds.resources import CDS, EDS, FULL_STATE_KINDS, LDS, RDS, Kind, Resource
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 from waypost._server.api.xds.stream import Response
@@ -17,7 +17,7 @@ class FakeResources:
     def __init__(self, *services: str) -> None:
         self.services = dict.fromkeys(services, 1)
         self.size = 1
-        self.pinned: list[str] = []
+        self.lanes: list[str] = []
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         service = service_of(name)
@@ -25,7 +25,7 @@ class FakeResources:
             return None
         version = f"v{self.services.get(service, 0)}" if kind == EDS else "only"
         if kind == RDS:
-            version += "".join(self.pinned)
+            version += "".join(self.lanes)
         return Resource(name, version, b"x" * self.size)
 
     def awaits_site(self, name: str) -> bool:
@@ -33,10 +33,10 @@ class FakeResources:
 
     def lists(self, name: str) -> bool:
         is_known = is_canonical(name) and service_of(name) in self.services
-        return is_known and version_of(name) in ("", *self.pinned)
+        return is_known and lane_of(name) in ("", *self.lanes)
 
     def further_clusters(self, service: str) -> list[str]:
-        return [name_of(service, each) for each in self.pinned if service in self.services]
+        return [name_of(service, each) for each in self.lanes if service in self.services]
 
     def names(self) -> list[str]:
         return [name_of(service) for service in self.services]

@@ -11,7 +11,7 @@ from waypost._server.api.xds.names import name_of, service_of
         ("orders", "orders"),
         ("orders:8080", "orders"),
         ("orders:h2", "orders"),
-        ("orders:grpc:v=2", "orders"),
+        ("orders~fix-42:grpc", "orders"),
         ("Orders", "orders"),
         ("orders.team-a", "team-a/orders"),
         ("team-a/orders", "team-a/orders"),
@@ -24,7 +24,7 @@ def test_resource_name_maps_to_its_service(requested: str, service: str) -> None
 
 @pytest.mark.parametrize(
     "requested",
-    ["", "*", "orders:http", "xdstp://a/b/c", "or\nders"],
+    ["", "*", "orders:http", "xdstp://a/b/c", "or\nders", "orders~a~b"],
 )
 def test_invalid_resource_name_maps_to_no_service(requested: str) -> None:
     assert service_of(requested) == ""

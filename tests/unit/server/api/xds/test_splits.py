@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 from envoy.config.endpoint.v3 import endpoint_pb2
-from envoy.config.route.v3 import route_pb2
 from google.protobuf import any_pb2
 
 from tests.support.nodes import running_server
@@ -18,17 +17,13 @@ from waypost._server.api.xds.endpoints import endpoints_of, split_localities
 from waypost._server.api.xds.resources import (
     CDS,
     EDS,
-    PINNED_MAX,
     RDS,
     Resource,
     ResourceCache,
-    assignments_of,
 )
 from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.runtime.chunking import at_once
 from waypost.model import Instance
-
-PINNED = "orders:v=2"
 
 
 def decoded(kind: Any, resource: Resource | None) -> Any:
@@ -56,15 +51,6 @@ def test_locality_and_endpoint_weights_give_the_split() -> None:
     assert sums["2"] / sums.total() == pytest.approx(0.01)
 
 
-def test_number_of_pinned_versions_is_limited() -> None:
-    records = [record(f"i{n}", port=n + 1, version=str(n)) for n in range(100)]
-
-    pinned = at_once(assignments_of(records, RoutingRule({"99": 100}, allows_pinning=True))).pinned
-
-    assert len(pinned.keys() - {"unavailable"}) == PINNED_MAX
-    assert "99" in pinned
-
-
 @pytest.mark.parametrize("count", [2, 1_100])
 async def test_resources_follow_the_rule_of_a_small_or_large_service(count: int) -> None:
     async with running_server() as server:
@@ -77,24 +63,16 @@ async def test_resources_follow_the_rule_of_a_small_or_large_service(count: int)
             ]
             await registry.write([Register(each, "", "passing", "") for each in instances])
 
-        async def seen(rule: RoutingRule) -> tuple[list[str], set[int]]:
+        async def seen(rule: RoutingRule) -> set[int]:
             await server.features.routing.write("orders", rule)
             cache.forget(["orders"])
-            await cache.prepare(RDS, "orders")
-            (host,) = decoded(route_pb2.RouteConfiguration, cache.find(RDS, "orders")).virtual_hosts
-            await cache.prepare(EDS, PINNED)
-            assignment = decoded(endpoint_pb2.ClusterLoadAssignment, cache.find(EDS, PINNED))
+            await cache.prepare(EDS, "orders")
+            assignment = decoded(endpoint_pb2.ClusterLoadAssignment, cache.find(EDS, "orders"))
             endpoints = [each for place in assignment.endpoints for each in place.lb_endpoints]
-            remainders = {each.endpoint.address.socket_address.port_value % 2 for each in endpoints}
-            return list(dict.fromkeys(each.route.cluster for each in host.routes)), remainders
+            return {each.endpoint.address.socket_address.port_value % 2 for each in endpoints}
 
-        versions = ":v=1", ":v=2", ":v=unavailable", ""
-        routes = [f"orders{variant}{version}" for version in versions for variant in (":h2", "")]
-        assert await seen(RoutingRule({"1": 100}, allows_pinning=True)) == (routes, {0})
-        assert cache.lists(PINNED)
-        assert {"orders", *cache.further_clusters("orders")} == set(routes)
-        assert await seen(RoutingRule({"1": 100})) == (["orders:h2", "orders"], {1})
-        assert not cache.lists(PINNED)
+        assert await seen(RoutingRule({"2": 100})) == {0}
+        assert await seen(RoutingRule({"1": 100})) == {1}
 
 
 @pytest.mark.parametrize("protocol", [SotwStream, DeltaStream])
@@ -105,8 +83,8 @@ def test_routes_never_name_a_cluster_that_envoy_lacks(protocol: Any) -> None:
     client.request(RDS, "orders")
     client.settle()
 
-    for pinned in (["2"], ["3"], []):
-        resources.pinned = pinned
+    for lanes in (["2"], ["3"], []):
+        resources.lanes = lanes
         client.change("orders", 1)
         client.push()
         while client.responses:
@@ -114,7 +92,7 @@ def test_routes_never_name_a_cluster_that_envoy_lacks(protocol: Any) -> None:
             assert len(client.responses) == 1
             client.receive()
             routed = client.have[RDS]["orders"].removeprefix("only")
-            assert not routed or f"orders:v={routed}" in client.have[CDS]
+            assert not routed or f"orders~{routed}" in client.have[CDS]
             client.serve()
         assert set(client.have[CDS]) == {"orders", *resources.further_clusters("orders")}
-        assert client.have[RDS]["orders"] == "only" + "".join(pinned)
+        assert client.have[RDS]["orders"] == "only" + "".join(lanes)

@@ -237,7 +237,7 @@ async def test_rollout_without_reports_warns_at_once_and_is_rolled_back() -> Non
 
 
 @pytest.mark.parametrize("failing", [GOOD, BAD])
-async def test_pinned_calls_decide_nothing(failing: float) -> None:
+async def test_marked_calls_decide_nothing(failing: float) -> None:
     async with called_service() as web:
         await web.start()
 

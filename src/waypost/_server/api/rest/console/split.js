@@ -59,12 +59,10 @@ export function splitCard(split, versions) {
       h("small", t("Calls go to the instances of all versions except those with 0%.", "调用会发往份额为 0% 之外的所有版本的实例。")),
     shared.some((each) => !each.usable) &&
       h("p.warn", t("The share of a version without usable instances goes to the others.", "没有可用实例的版本，其份额会转给其他版本。")),
-    split.allows_pinning &&
-      h("small", t("The header waypost-version can select a version.", "可通过请求头 waypost-version 指定版本。")),
   );
 }
 
-function edit({ service, shares, allows_pinning }, versions) {
+function edit({ service, shares }, versions) {
   const current = new Map(Object.entries(shares));
   const input = ({ name }, at) =>
     h(
@@ -76,7 +74,6 @@ function edit({ service, shares, allows_pinning }, versions) {
     const entered = versions.map(({ name }, at) => [name, Number(form[`share-${at}`])]);
     return send("PUT", pathOf(service, "splits"), {
       shares: Object.fromEntries(entered.filter(([, share]) => share > 0)),
-      allows_pinning: Boolean(form.pinning),
     });
   };
   confirm(
@@ -88,11 +85,6 @@ function edit({ service, shares, allows_pinning }, versions) {
     ),
     save,
     versions.map(input),
-    h(
-      "label.check",
-      h("input", { name: "pinning", type: "checkbox", checked: allows_pinning }),
-      t("Let the header waypost-version select a version", "允许通过请求头 waypost-version 指定版本"),
-    ),
   );
 }
 

@@ -1,0 +1,84 @@
+"""Real xDS clients send a marked call to its lane, and no other call."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.interop.xds.single_node import Make, Node
+from tests.interop.xds.test_splits import KINDS, under_load
+from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller
+from tests.support.waiting import poll_until
+from waypost._protocol.commands import Apply, Deregister
+from waypost._protocol.declarations import DeclaredService
+
+CLIENTS: dict[str, Make] = KINDS | {
+    kind: lambda directory, nodes, name, make=make: make(directory, nodes, f"xds:///{name}")  # type: ignore[misc]
+    for kind, make in GRPC_CLIENTS.items()
+}
+pytestmark = [pytest.mark.parametrize("kind", CLIENTS), pytest.mark.timeout(300)]
+MARK = "waypost-lane=fix-4"
+LONGEST = "k" * 63
+"""Envoy 1.40 rejects all routes if one pattern exceeds ``re2.max_program_size.error_level``."""
+
+
+@pytest.fixture
+def caller(kind: str, node: Node, tmp_path: Path) -> Iterator[Caller]:
+    """Return a client of ``orders``, whose only instance b is in the lane fix-4."""
+    node.write(Apply("git", {"orders": DeclaredService(lanes=True)}))
+    node.register("orders~fix-4", "b", http=kind.startswith("envoy"))
+    with CLIENTS[kind](tmp_path / "client", node.xds, "orders") as caller:
+        poll_until(lambda: caller.call(1, MARK) == {"b": 1}, caller.log)
+        yield caller
+
+
+def has_failed(caller: Caller, *baggage: str) -> bool:
+    return all(each.startswith(("UNAVAILABLE", "503")) for each in caller.call(3, *baggage))
+
+
+def test_mark_is_found_in_any_valid_header(kind: str, node: Node, caller: Caller) -> None:
+    assert has_failed(caller)
+    assert has_failed(caller, "waypost-lane=other")
+    for name, provider in (("orders", "a"), ("orders~fix-42", "c"), (f"orders~{LONGEST}", "c")):
+        node.register(name, provider, http=kind.startswith("envoy"))
+    poll_until(lambda: caller.call(1, f"waypost-lane={LONGEST}") == {"c": 1}, caller.log)
+    poll_until(lambda: caller.call(1) == {"a": 1}, caller.log)
+    expected = {
+        (MARK,): "b",
+        (f"{MARK}2",): "c",
+        ("waypost-lane=FIX-4",): "b",
+        (f"a=1,{MARK},b=2",): "b",
+        ("a=1 , waypost-lane = fix-4 ; ttl=3 , b=2",): "b",
+        ("a=1", MARK, "b=2"): "b",
+        ("waypost-lane=fix",): "a",
+        (f"{MARK}3",): "a",
+        (f"x-{MARK}",): "a",
+        (f"a=1;{MARK}",): "a",
+        (f"a={MARK}",): "a",
+    }
+
+    assert {each: "".join(caller.call(3, *each)) for each in expected} == expected
+
+    node.register("orders~fix-4", "b", http=kind.startswith("envoy"), health="critical")
+    poll_until(lambda: has_failed(caller, MARK), caller.log)
+
+
+@pytest.mark.parametrize("baggage", [MARK, "a=1"])
+def test_no_call_fails_while_a_lane_comes_and_goes(
+    kind: str, node: Node, caller: Caller, baggage: str
+) -> None:
+    http, in_lane = kind.startswith("envoy"), "b" if baggage == MARK else "a"
+    node.register("orders", "a", http=http)
+    poll_until(lambda: caller.call(1) == {"a": 1}, caller.log)
+
+    with under_load(caller, baggage) as load:
+        for _ in range(5):
+            load.reaches(in_lane)
+            node.write(Deregister("orders~fix-4", "b"))
+            load.reaches("a")
+            node.register("orders~fix-4", "b", http=http)
+        load.reaches(in_lane)
+        node.write(Apply("git", {"orders": DeclaredService(lanes=False)}))
+        load.reaches("a")
+
+    assert set(load.total) == {"a", in_lane}, load.total
