@@ -47,6 +47,11 @@ GROUPS: Final = {
         "rollout": "waypost._cli.rollout:rollout",
         "report": "waypost._cli.report.command:report",
     },
+    "Keep the configuration in files": {
+        "diff": "waypost._cli.apply.command:diff",
+        "apply": "waypost._cli.apply.command:apply",
+        "export": "waypost._cli.apply.command:export",
+    },
     "Control access": {
         "allow": "waypost._cli.allow:allow",
         "rotate": "waypost._cli.allow:rotate",

@@ -65,6 +65,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--engine=etcd", "--etcd"),
         Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),
     ),
+    "export": (Excludes("--schema", "--namespace --server --data-dir --secret-file"),),
     "register": (
         Needs("--check-interval --check-timeout", "--check"),
         Needs("--linger --stop-signal", "COMMAND"),

@@ -12,6 +12,7 @@ from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.failover import unreachable
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
+from waypost._protocol.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.ip import is_loopback
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
@@ -39,6 +40,12 @@ async def request_access(server: str, request: wire.AccessRequest) -> wire.Acces
     return wire.decode_access_state(
         await _request(server, wire.ACCESS, request, see="waypost list identities")
     )
+
+
+async def request_configuration(server: str, request: ConfigurationRequest) -> ConfigurationResult:
+    """Compare, apply or export a configuration."""
+    body = await _request(server, wire.CONFIGURE, request, see="waypost diff")
+    return wire.decode_configuration_result(body)
 
 
 async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:

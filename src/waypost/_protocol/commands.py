@@ -12,12 +12,12 @@ time in milliseconds.
 """
 
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
 from waypost._protocol.claims import Claims
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, Entry, EntryKey
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.routing import RoutingRule
@@ -682,13 +682,36 @@ CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
 
 
 class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
-    """Store the declarations of one source. The command returns the number of changes."""
+    """Store all entries of a configuration or none. The command returns the number of changes."""
 
     source: str
     services: dict[ServiceName, DeclaredService] = {}
     namespaces: dict[str, DeclaredNamespace] = {}
     prunes: bool = False
-    """Whether to delete the source's earlier declarations that the command omits."""
+    """Whether to delete the source's earlier entries that the command omits."""
+    identities: dict[str, Grants] = {}
+    trust: dict[str, TrustRule] = {}
+    namespace: str = ""
+    """The default namespace that the client has added to the names. It limits the pruning."""
+    takes_over: bool = False
+    """Whether the entries move to this source if they have another source or none."""
+
+    @property
+    def count(self) -> int:
+        """The number of entries."""
+        return sum(map(len, (self.services, self.namespaces, self.identities, self.trust)))
+
+    def entries(self) -> dict[EntryKey, Entry]:
+        """Return the entries of all kinds."""
+        kinds = "namespaces", "services", "identities", "trust"
+        return {(kind, name): each for kind in kinds for name, each in getattr(self, kind).items()}
+
+    def with_entries(self, entries: dict[EntryKey, Entry]) -> "Apply":
+        """Return the command with other entries."""
+        tables: dict[str, Any] = {"services": {}, "namespaces": {}, "identities": {}, "trust": {}}
+        for (kind, name), entry in entries.items():
+            tables[kind][name] = entry
+        return msgspec.structs.replace(self, **tables)
 
 
 ServiceCommand = Deregister | SetHealth | Override | SetRouting
@@ -816,6 +839,8 @@ def cost_of(command: Command) -> int:
     """Return how much a command counts toward ``COMMANDS_PER_WRITE_MAX``."""
     if type(command) is RegisterChecked:
         return 1 + len(command.checks)
+    if type(command) is Apply:
+        return 1 + command.count
     return 2 if type(command) is PutCheck else 1
 
 

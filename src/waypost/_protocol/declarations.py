@@ -1,8 +1,26 @@
-"""The settings of services and namespaces that ``waypost apply`` stores in the registry."""
+"""The entries that ``waypost apply`` stores in the registry, and their sources."""
+
+import re
+from typing import Final, Literal, Self
 
 import msgspec
+from msgspec.structs import replace
 
+from waypost._protocol.identities import Grants
 from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.trust_rules import TrustRule
+
+WEBHOOKS: Final = ("check_url", "notify_url")
+"""The fields of a rollout plan that hold a URL."""
+
+EntryKind = Literal["services", "namespaces", "identities", "trust"]
+"""A table of the configuration file."""
+EntryKey = tuple[EntryKind, str]
+EntryAction = Literal["add", "change", "take", "remove", "keep", "stale"]
+"""The effect of a configuration on an entry.
+
+"take" changes only the source. "stale" keeps an entry that its source no longer has.
+"""
 
 
 class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
@@ -17,7 +35,22 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
     automatic: bool = False
     """Whether a new version gets no calls when it appears, and is then rolled out."""
     source: str = ""
-    """The configuration that has applied the declaration. Only that source can prune it."""
+    """The name of the declaration's ``Source``, for display."""
+    variables: dict[str, str] = {}
+    """The environment variable that has supplied each secret URL, by the field of ``rollout``."""
+    origin: str = ""
+    """The host that has applied the webhooks, which limits their addresses."""
+
+    @property
+    def as_written(self) -> Self:
+        """The declaration without the fields that the registry adds."""
+        return replace(self, source="", origin="") if self.source or self.origin else self
+
+    @property
+    def without_secrets(self) -> Self:
+        """The declaration without the URLs that came from environment variables."""
+        hidden = dict.fromkeys(self.variables, "")
+        return replace(self, rollout=self.rollout and replace(self.rollout, **hidden))
 
 
 class DeclaredNamespace(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,4 +59,53 @@ class DeclaredNamespace(msgspec.Struct, frozen=True, kw_only=True):
     lanes: bool = False
     """Whether instances may register in lanes."""
     source: str = ""
-    """The configuration that has applied the declaration. Only that source can prune it."""
+    """The name of the declaration's ``Source``, for display."""
+
+    @property
+    def as_written(self) -> Self:
+        """The declaration without the fields that the registry adds."""
+        return replace(self, source="")
+
+
+Entry = DeclaredService | DeclaredNamespace | Grants | TrustRule
+
+
+class Source(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The configuration to which an entry belongs."""
+
+    name: str
+    namespace: str
+    """The default namespace with which the configuration was applied."""
+    tenant: str
+    """The identity or "@RULE" that has applied the configuration, or "" without a token."""
+
+
+class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The effect of a configuration on one entry."""
+
+    kind: EntryKind
+    name: str
+    action: EntryAction
+    owner: Source | None = None
+    """The entry's source, if that is not the source of the request."""
+
+    @property
+    def key(self) -> EntryKey:
+        return self.kind, self.name
+
+    @property
+    def is_write(self) -> bool:
+        return self.action not in ("keep", "stale")
+
+
+def key_text(parts: tuple[str, ...]) -> str:
+    """Format a dotted key of TOML, such as ``services."staging/orders"``."""
+    return ".".join(
+        part if re.fullmatch(r"[\w-]+", part, re.ASCII) else quoted(part) for part in parts
+    )
+
+
+def quoted(text: str) -> str:
+    """Format a string of TOML, which is also safe to print on a terminal."""
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
+    return '"' + "".join(c if c.isprintable() else f"\\U{ord(c):08X}" for c in escaped) + '"'

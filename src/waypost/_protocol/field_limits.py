@@ -18,6 +18,7 @@ from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING
 
 _LENGTHS: Final = {
     "external": _limits.NOTES_CHARS_MAX,
+    **dict.fromkeys(("identities", "namespaces", "services"), _limits.ENTRIES_MAX),
     "jwt": JWT_CHARS_MAX,
     "key": _limits.KEY_BYTES_MAX,
     "notes": _limits.NOTES_CHARS_MAX,

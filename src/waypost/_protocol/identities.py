@@ -232,6 +232,14 @@ def validate_identity_name(name: str) -> None:
         )
 
 
+def validate_identity(name: str, grants: Grants) -> Grants:
+    """Validate an identity that an admin defines, and return its canonical grants."""
+    validate_identity_name(name)
+    if name in WITHOUT_TOKEN and grants.admin:
+        raise Invalid("An identity without a token cannot be an admin.", field="admin")
+    return validate_grants(grants)
+
+
 def validate_grants(grants: Grants) -> Grants:
     """Validate grants and return them with canonical, sorted names.
 

@@ -13,6 +13,7 @@ from typing import Final, Literal
 import msgspec
 
 from waypost._protocol.commands import ClientCommand, Outcome, ReportCheck
+from waypost._protocol.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, Grants
 from waypost._protocol.problems import NodeProblem
@@ -132,6 +133,11 @@ AGENT_ENTRIES: Final = 62
 """The frame kind that requests the ``AgentEntries`` of the machine whose name is the body."""
 AGENT_ACCOUNT: Final = 63
 """The frame kind that requests the account of a client's token (see ``AgentAccount``)."""
+CONFIGURE: Final = 59
+"""The frame kind that compares, applies or exports a configuration (see ``configuration``).
+
+The body is a ``ConfigurationRequest``. The response is a ``PIECE`` frame with the result.
+"""
 
 # Frames sent by either side
 PING: Final = 16
@@ -997,6 +1003,8 @@ decode_lanes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_rules = msgspec.msgpack.Decoder(dict[ServiceName, RoutingRule | None]).decode
 decode_rollout = msgspec.msgpack.Decoder(RolloutRequest).decode
 decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode
+decode_configuration_request = msgspec.msgpack.Decoder(ConfigurationRequest).decode
+decode_configuration_result = msgspec.msgpack.Decoder(ConfigurationResult).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode
 decode_agent_report = msgspec.msgpack.Decoder(AgentReport).decode
 decode_agent_results = msgspec.msgpack.Decoder(AgentResults).decode

@@ -24,6 +24,7 @@ from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.scheduled_backups import ScheduledBackups
 from waypost._server.cluster.startup import open_node
 from waypost._server.config import ServerConfig
+from waypost._server.features.access.configuration import ConfigurationOperations
 from waypost._server.features.access.console_logins import Logins
 from waypost._server.features.access.former_owners import FormerOwners
 from waypost._server.features.access.identities import IdentityOperations
@@ -135,6 +136,7 @@ def build_features(
     reachability = Reachability(dialer)
     SilentPorts(node, reachability)
     issuers = TrustedIssuers(node)
+    identities = IdentityOperations(registry, peers, issuers)
 
     routing, load_rounds = RoutingOperations(registry), LoadRounds(peers)
     is_collected = node.settings.collects_traffic
@@ -160,7 +162,8 @@ def build_features(
         check_runner=check_runner,
         agents=AgentOperations(registry, checks),
         reachability=reachability,
-        identities=IdentityOperations(registry, peers, issuers),
+        identities=identities,
+        configuration=ConfigurationOperations(registry, identities, issuers, webhooks),
         logins=Logins(registry),
         workload_logins=WorkloadLogins(registry, issuers),
         former_owners=FormerOwners(node),

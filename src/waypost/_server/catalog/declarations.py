@@ -1,42 +1,290 @@
-"""Apply a configuration, which changes all of its declarations or none."""
+"""Apply a configuration, which changes all of its entries or none.
 
-from collections.abc import Mapping
-from typing import TypeVar
+``plan`` decides on the changes without modifying the catalog, so ``waypost diff`` uses it too.
 
+An entry belongs to the source that has created it, and to the tenant that applied that source. Only
+they can change or prune the entry without taking it over. An admin may act for any tenant. An entry
+that already has the wanted value keeps its source, so applying an export changes nothing.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.commands import Apply, Outcome
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.commands import Apply, Outcome, PurgeRevoked, Refused
+from waypost._protocol.declarations import (
+    DeclaredNamespace,
+    DeclaredService,
+    Entry,
+    EntryAction,
+    EntryChange,
+    EntryKey,
+    Source,
+    key_text,
+)
+from waypost._protocol.identities import (
+    IDENTITIES_MAX,
+    IMPLIED,
+    OPERATOR,
+    Grants,
+    Identity,
+)
+from waypost._protocol.trust_rules import TrustRule, oldest_first, rule_name_of
+from waypost._server.catalog import identities, trust_rules
 from waypost._server.catalog.lanes import announce
+from waypost._server.catalog.permissions import may_declare
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Share
+from waypost._server.tenants import describe, tenant_of
+from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import namespace_of
 
-_Declared = TypeVar("_Declared", DeclaredService, DeclaredNamespace)
+DECLARATIONS_MAX: Final = 4_096
+"""The maximum number of services and namespaces in an open registry, which has no quotas."""
+_DECLARATION_BYTES: Final = 8 << 10
+"""The bytes that a declaration counts toward a quota, in addition to its own size.
+
+Every node monitors a declared service and exports its metrics, which costs more than its row.
+"""
+
+
+class Applicant(NamedTuple):
+    """The client that compares, applies or exports a configuration."""
+
+    tenant: str
+    grants: Grants
+
+    def may_read(self, key: EntryKey) -> bool:
+        return self.grants.viewer or may_declare(self.grants, key)
+
+    def acts_for(self, source: Source) -> bool:
+        return self.grants.admin or source.tenant in ("", self.tenant)
+
+
+def applicant_of(catalog: Catalog, name: str) -> Applicant:
+    """Return the rights of an identity, or those of an anonymous client if the name is empty."""
+    table, is_open = catalog.identities, catalog.mode == "open"
+    identity = table.by_name.get(name)
+    grants = Grants() if identity is None else identity.grants
+    if name == OPERATOR or (is_open and not table.has_admin):
+        grants = Grants(admin=True)
+    elif is_open or not name:
+        grants = replace(grants, operate=("*",))
+    return Applicant(tenant_of(name), grants)
+
+
+def stored_keys(catalog: Catalog) -> list[EntryKey]:
+    """Return the key of every entry. The trust rules are in the order of their priority."""
+    table, access = catalog.declarations, catalog.identities
+    keys: list[EntryKey] = [("services", name) for name in table.services]
+    keys += [("namespaces", name) for name in table.namespaces]
+    keys += [("identities", name) for name in access.by_name if not rule_name_of(name)]
+    keys += [("trust", rule.name) for rule in oldest_first(access.rules.values())]
+    return keys
+
+
+def stored_entry(catalog: Catalog, key: EntryKey) -> Entry | None:
+    """Return the value of an entry in the form that a configuration has, or None."""
+    kind, name = key
+    match kind:
+        case "services":
+            service = catalog.declarations.services.get(name)
+            return service and service.as_written
+        case "namespaces":
+            namespace = catalog.declarations.namespaces.get(name)
+            return namespace and namespace.as_written
+        case "identities":
+            identity = catalog.identities.by_name.get(name)
+            return identity and identity.grants
+        case "trust":
+            rule = catalog.identities.rules.get(name)
+            return rule and replace(rule.as_added, claims=tuple(sorted(set(rule.globs))))
+
+
+def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryChange] | Refused:
+    """Return the effect of a command on its entries and on the stale ones, or a refusal."""
+    sources, wanted = catalog.declarations.sources, command.entries()
+    changes = list[EntryChange]()
+    for key, entry in wanted.items():
+        if not may_declare(applicant.grants, key):
+            return _refused(key, Refused(Denied.code, _needed_grant(key)))
+        if isinstance(entry, DeclaredService):
+            entry = entry.as_written  # noqa: PLW2901
+        source, before = sources.get(key), stored_entry(catalog, key)
+        is_own = source is not None and source.name == command.source and applicant.acts_for(source)
+        action: EntryAction = "add" if before is None else "change"
+        if entry == before:
+            action = (
+                "take" if command.takes_over and not _owns(command, applicant, source) else "keep"
+            )
+        elif source is not None and not (is_own or command.takes_over):
+            return _refused(key, _conflict(command, source))
+        changes.append(EntryChange(*key, action, None if is_own and action != "take" else source))
+    stale = (key for key, source in sources.items() if source.name == command.source)
+    for key in sorted(key for key in stale if key not in wanted):
+        if sources[key].namespace == command.namespace and may_declare(applicant.grants, key):
+            is_own = applicant.acts_for(sources[key])
+            action = "remove" if is_own and command.prunes else "stale"
+            changes.append(EntryChange(*key, action, None if is_own else sources[key]))
+    return _refusal_of_result(catalog, command, changes) or changes
+
+
+def _owns(command: Apply, applicant: Applicant, source: Source | None) -> bool:
+    """Return True if the command could prune an entry of that source."""
+    return (
+        source is not None
+        and (source.name, source.namespace) == (command.source, command.namespace)
+        and applicant.acts_for(source)
+    )
+
+
+def _needed_grant(key: EntryKey) -> str:
+    kind, name = key
+    if kind in ("identities", "trust"):
+        return "Only an admin may declare identities and trust rules. Use an admin token."
+    pattern = name if kind == "services" else f"{name}/*"
+    return f"The entry needs the grant 'operate' for {pattern!r}. Ask an admin for that grant."
+
+
+def _conflict(command: Apply, source: Source) -> Refused:
+    owner = f"the source {source.name!r}"
+    if source.name == command.source:
+        owner = f"{describe(source.tenant)}, which has applied a source of the same name"
+    return Refused(
+        Rejected.code, f"The entry belongs to {owner}. Change it there, or pass --take-over."
+    )
+
+
+def _refused(key: EntryKey, refused: Refused) -> Refused:
+    return Refused(refused.code, f"{key_text(key)}: {refused.message}")
+
+
+def _refusal_of_result(
+    catalog: Catalog, command: Apply, changes: list[EntryChange]
+) -> Refused | None:
+    """Return a refusal if the state after all changes would break a rule of the catalog."""
+    table, access = catalog.declarations, catalog.identities
+    count, identity_count = len(table.services) + len(table.namespaces), len(access.by_name)
+    rules, demoted = access.rules | command.trust, list[str]()
+    removed_first = sorted(changes, key=lambda change: change.action != "remove")
+    for change in removed_first:
+        if change.action not in ("add", "change", "remove"):
+            continue
+        name, refused = change.name, None
+        growth = (change.action == "add") - (change.action == "remove")
+        if change.kind == "trust":
+            if growth < 0:
+                del rules[name]
+            else:
+                refused = trust_rules.refusal_of_rule(rules[name], rules)
+        elif change.kind == "identities":
+            if growth < 0 or not command.identities[name].admin:
+                demoted.append(name)
+            if (identity_count := identity_count + growth) > IDENTITIES_MAX and growth > 0:
+                refused = identities.TOO_MANY
+        elif not catalog.isolates_tenants:
+            count += growth
+            if count > DECLARATIONS_MAX and growth > 0:
+                message = f"The registry already has {DECLARATIONS_MAX} declarations. Prune some."
+                refused = Refused(Invalid.code, message)
+        if refused is not None:
+            return _refused(change.key, refused)
+    if demoted:
+        promoted = (
+            replace(access.by_name[name], grants=grants)
+            for name, grants in command.identities.items()
+            if name in access.by_name
+        )
+        if last := identities.last_admin(access, set(demoted), promoted):
+            return _refused(("identities", last), identities.only_admin(last))
+    return None
+
+
+def charges(catalog: Catalog, name: str, command: Apply) -> dict[Resource, Share]:
+    """Return the quota usage of the declarations that an identity's command writes."""
+    changes, wanted = plan(catalog, command, applicant_of(catalog, name)), command.entries()
+    return {
+        _resource(change.key): Share(
+            name, bytes=_DECLARATION_BYTES + len(msgspec.msgpack.encode(wanted[change.key]))
+        )
+        for change in ([] if isinstance(changes, Refused) else changes)
+        if change.kind in ("services", "namespaces") and change.action in ("add", "change", "take")
+    }
+
+
+def _resource(key: EntryKey) -> Resource:
+    return DECLARATION, ".".join(key)
 
 
 def apply(catalog: Catalog, command: Apply) -> Outcome:
-    table = catalog.declarations
-    services = _update(table.services, command.services, command)
-    namespaces = _update(table.namespaces, command.namespaces, command)
-    with_lanes = (name for name in catalog.services.lanes if namespace_of(name) in namespaces)
-    for name in sorted({*services, *with_lanes}):
-        announce(catalog, name)
-    return len(services) + len(namespaces)
+    author, sources = catalog.services.author, catalog.declarations.sources
+    applicant = applicant_of(catalog, author.name)
+    if isinstance(planned := plan(catalog, command, applicant), Refused):
+        return planned
+    changes, wanted = [change for change in planned if change.is_write], command.entries()
+    for change in changes:
+        key, entry = change.key, wanted.get(change.key)
+        if entry is None:
+            del sources[key]
+            catalog.owners.release(_resource(key))
+            _remove(catalog, key)
+        else:
+            source = sources.get(key)
+            if source is None or (command.takes_over and not _owns(command, applicant, source)):
+                source = sources[key] = Source(command.source, command.namespace, applicant.tenant)
+            _store(catalog, change, entry, source)
+        catalog.applied.configured.append((author, command.source, change, entry))
+    if kinds := {change.kind for change in changes if change.action != "take"} & {
+        "identities",
+        "trust",
+    }:
+        if "trust" in kinds:
+            trust_rules.purge_revoked(catalog, PurgeRevoked())
+        identities.access_changed(catalog)
+    for service in sorted(set(_affected_services(catalog, changes))):
+        announce(catalog, service)
+    return len(changes)
 
 
-def _update(
-    stored: dict[str, _Declared], wanted: Mapping[str, _Declared], command: Apply
-) -> set[str]:
-    """Store the wanted declarations of one kind, and return the names that have changed."""
-    changed = set[str]()
-    for name, declared in wanted.items():
-        if stored.get(name) != (new := replace(declared, source=command.source)):
-            stored[name] = new
-            changed.add(name)
-    if command.prunes:
-        for name in [
-            n for n, d in stored.items() if d.source == command.source and n not in wanted
-        ]:
-            del stored[name]
-            changed.add(name)
-    return changed
+def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: Source) -> None:
+    name, table = change.name, catalog.declarations
+    match entry:
+        case DeclaredService():
+            table.services[name] = replace(entry, source=source.name)
+        case DeclaredNamespace():
+            table.namespaces[name] = replace(entry, source=source.name)
+        case Grants() if change.action != "take":
+            _set_grants(catalog, name, entry)
+        case TrustRule() if change.action != "take":
+            trust_rules.store_rule(catalog, entry)
+        case _:
+            pass
+
+
+def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
+    """Create an identity without a token, or change its grants and keep its tokens."""
+    before = catalog.identities.by_name.get(name) or Identity(name, grants, 0)
+    catalog.identities.put(replace(before, grants=grants, generation=catalog.next_serial()))
+
+
+def _remove(catalog: Catalog, key: EntryKey) -> None:
+    kind, name = key
+    match kind:
+        case "services":
+            del catalog.declarations.services[name]
+        case "namespaces":
+            del catalog.declarations.namespaces[name]
+        case "identities" if name in IMPLIED:  # Deleting it would restore its default grants.
+            _set_grants(catalog, name, Grants())
+        case "identities":
+            identities.remove_identity(catalog, name)
+        case "trust":
+            trust_rules.remove_rule(catalog, name)
+
+
+def _affected_services(catalog: Catalog, changes: list[EntryChange]) -> Iterator[str]:
+    yield from (change.name for change in changes if change.kind == "services")
+    if namespaces := {change.name for change in changes if change.kind == "namespaces"}:
+        yield from (name for name in catalog.services.lanes if namespace_of(name) in namespaces)

@@ -16,6 +16,7 @@ Invariants:
 - An enforced registry without a cluster secret always has an admin with a non-expiring token.
 """
 
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -79,6 +80,10 @@ With the default lifetime, they cover the last 40 minutes.
 """
 _LOGOUT_MS: Final = 1_000
 """The delay of a logout. An immediate one would cancel its own request before the response."""
+TOO_MANY: Final = Refused(
+    Invalid.code,
+    f"The limit of {IDENTITIES_MAX} identities has been reached. Revoke unused identities.",
+)
 
 
 def act_for(_: Catalog, command: ActFor) -> Outcome:
@@ -105,10 +110,7 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
             "list all of its grants.",
         )
     if before is None and len(table.by_name) >= IDENTITIES_MAX:
-        return Refused(
-            Invalid.code,
-            f"The limit of {IDENTITIES_MAX} identities has been reached. Revoke unused identities.",
-        )
+        return TOO_MANY
     if before is None and not command.sha256 and name not in WITHOUT_TOKEN:
         return Refused(Invalid.code, f"The new identity {name!r} requires a token.")
     until_ms = catalog.now_ms + command.lifetime_ms if command.lifetime_ms else 0
@@ -133,8 +135,8 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     identity = Identity(
         name, command.grants, catalog.next_serial(), credentials, expired, lifetime_ms=lifetime_ms
     )
-    if refused := _no_admin_left(table, name, identity):
-        return refused
+    if last_admin(table, {name}, [identity]):
+        return only_admin(name)
     table.put(identity)
     access_changed(catalog)
     return 1
@@ -180,14 +182,22 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     table, name = catalog.identities, command.name
     if name not in table.by_name:
         return _unknown(name)
-    if not command.has_operators and (refused := _no_admin_left(table, name, None)):
-        return refused
+    if not command.has_operators and last_admin(table, {name}):
+        return only_admin(name)
+    catalog.declarations.sources.pop(("identities", name), None)
+    count = remove_identity(catalog, name)
+    access_changed(catalog)
+    return count
+
+
+def remove_identity(catalog: Catalog, name: str) -> int:
+    """Delete an identity with its resources, and return the number of removed instances."""
+    table = catalog.identities
     table.drop(name)
     if (rule := table.rules.get(rule_name_of(name))) is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
     catalog.origins.drop_outcomes({name})
     catalog.applied.has_revocation = True
-    access_changed(catalog)
     before = catalog.services.instance_count
     end_resources(catalog, name, catalog.owners.resources_of(name))
     return before - catalog.services.instance_count
@@ -410,13 +420,15 @@ def _duplicate_token(catalog: Catalog, sha256: bytes, *, expired_of: str = "") -
     )
 
 
-def _no_admin_left(table: IdentityTable, name: str, after: Identity | None) -> Refused | None:
-    """Return a refusal if the change would remove the last admin while tokens are required."""
-    left = [each for each in table.by_name.values() if each.name != name]
-    if after is not None:
-        left.append(after)
-    if not (table.is_enforced and table.has_admin) or any(map(is_lasting_admin, left)):
-        return None
+def last_admin(table: IdentityTable, old: Collection[str], new: Iterable[Identity] = ()) -> str:
+    """Return an admin whose loss would lock everyone out if ``new`` replaced ``old``, or ""."""
+    if not table.is_enforced or any(map(is_lasting_admin, new)):
+        return ""
+    admins = [each.name for each in table.by_name.values() if is_lasting_admin(each)]
+    return min(admins, default="") if all(name in old for name in admins) else ""
+
+
+def only_admin(name: str) -> Refused:
     return Refused(
         Rejected.code, f"The identity {name!r} is the only admin. Create another admin first."
     )

@@ -22,6 +22,7 @@ import msgspec
 
 from waypost._protocol.commands import (
     ActFor,
+    Apply,
     Attach,
     Command,
     DropCheck,
@@ -42,6 +43,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, may_register
+from waypost._server.catalog import declarations
 from waypost._server.catalog.checks import CHECKS_MAX
 from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX
 from waypost._server.catalog.nodes import NODES_MAX
@@ -263,6 +265,8 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
             if rule.rollout and before and before.rollout and before.rollout.is_active:
                 return {}
             return {(ROUTING, service): Share(name, bytes=_ROW_BYTES + len(_encode(command)))}
+        case Apply():
+            return declarations.charges(catalog, name, command)
         case OpenLockSession():
             size = _LOCK_SESSION_BYTES + len(_encode(command))
             return {(LOCK_SESSION, command.id): Share(name, bytes=size)}

@@ -44,6 +44,7 @@ from waypost._protocol.commands import (
     SetRouting,
     Transact,
 )
+from waypost._protocol.declarations import EntryKey
 from waypost._protocol.health_checks import NodeName, alias_target
 from waypost._protocol.identities import (
     WITHOUT_TOKEN,
@@ -167,7 +168,7 @@ _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     SetHealth: "change the health of {}",
     Override: "override the weight, state or metadata of {}",
     SetRouting: "split the traffic of {}",
-    Apply: "declare these services and namespaces",
+    Apply: "apply this configuration",
     Attach: "open or renew this session",
     Detach: "end this session",
     PutCheck: "set the health checks of {}",
@@ -249,13 +250,20 @@ def _may_override(identity: Identity, command: Override) -> bool:
     return covers_all(grants.register, "") if may_rename else may_register(grants, command.service)
 
 
-def _may_apply(identity: Identity, command: Apply) -> bool:
-    operate = identity.grants.operate
+def may_declare(grants: Grants, key: EntryKey) -> bool:
+    """Return True if the grants allow changing or pruning an entry of a configuration."""
+    kind, name = key
     return (
-        not command.prunes
-        and all(covers_service(operate, name) for name in command.services)
-        and all(covers_all(operate, f"{name}/") for name in command.namespaces)
+        grants.admin
+        or (kind == "services" and covers_service(grants.operate, name))
+        or (kind == "namespaces" and covers_all(grants.operate, f"{name}/"))
     )
+
+
+def _may_apply(identity: Identity, command: Apply) -> bool:
+    # The catalog prunes only the entries that the identity may declare.
+    grants = identity.grants
+    return bool(grants.operate) and all(may_declare(grants, key) for key in command.entries())
 
 
 def _aliases(instance: Instance) -> list[str]:
@@ -430,6 +438,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     # These requests are always allowed, because each command in them is authorized separately.
     wire.WRITE: _always,
     wire.ROLLOUT: _always,
+    wire.CONFIGURE: _always,
     wire.ATTACH: _always,
     wire.DETACH: _always,
     # These requests need no grant, because they only concern the connection and its open watches.

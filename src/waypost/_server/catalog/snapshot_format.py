@@ -36,6 +36,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     37 Restored [37, [[cluster id, cluster time]]], if the registry was ever restored
     38 Declared [38, [[service, declaration], ...]]
     39 Namespaces [39, [[namespace, declaration], ...]]
+    45 Sources  [45, [[[kind, name], source], ...]]
 
 The frames appear in this order:
 
@@ -63,7 +64,7 @@ from zlib import crc32
 import msgspec
 
 from waypost._protocol.commands import Outcome
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, Source
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.routing import RoutingRule
@@ -229,6 +230,10 @@ class _Namespaces(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False
     rows: list[tuple[str, DeclaredNamespace]]
 
 
+class _Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
+    rows: list[tuple[EntryKey, Source]]
+
+
 class _Restored(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
     rows: list[tuple[str, int]]
 
@@ -306,6 +311,7 @@ _TableFrame = (
     | _Rules
     | _Declared
     | _Namespaces
+    | _Sources
     | _Restored
 )
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
@@ -413,7 +419,8 @@ def _captured(
     table_rows += len(layers) + len(gone) + len(rules) + len(restores)
     declared = catalog.declarations.services.copy()
     namespaces = catalog.declarations.namespaces.copy()
-    table_rows += len(declared) + len(namespaces)
+    sources = catalog.declarations.sources.copy()
+    table_rows += len(declared) + len(namespaces) + len(sources)
     head = _SnapshotHead(
         MAGIC,
         FORMAT,
@@ -446,6 +453,7 @@ def _captured(
         map(_Rules, _batches(rules.items(), _CHECKED_PER_FRAME)),
         map(_Declared, _batches(declared.items(), _CHECKED_PER_FRAME)),
         map(_Namespaces, _batches(namespaces.items())),
+        map(_Sources, _batches(sources.items())),
         map(_Restored, _batches(restores)),
         _rerouted_frames(catalog.rule_history) if with_history else (),
         _history_frames(catalog.history) if with_history else (),
@@ -819,6 +827,8 @@ class _Loader:
                 self._catalog.declarations.services.update(payload.rows)
             case _Namespaces():
                 self._catalog.declarations.namespaces.update(payload.rows)
+            case _Sources():
+                self._catalog.declarations.sources.update(payload.rows)
             case _Restored():
                 for row in payload.rows:
                     self._catalog.restored_as, self._catalog.restored_ms = row

@@ -6,6 +6,7 @@ from itertools import filterfalse
 import msgspec
 
 from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
+from waypost._protocol.declarations import Entry, EntryChange
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, may_register
 from waypost._protocol.routing import RoutingRule
@@ -13,7 +14,7 @@ from waypost._protocol.unconfirmed import without_mark
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
-from waypost._server.catalog.history import EntryChanges, History
+from waypost._server.catalog.history import Author, EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.tables.checks import CheckTable
 from waypost._server.catalog.tables.declarations import DeclarationTable
@@ -92,6 +93,8 @@ class Applied(msgspec.Struct):
     """
     attributed: list[tuple[ActFor, list[Command], list[Outcome]]] = []
     """The writes that were made on behalf of an identity or that a node made to a routing rule."""
+    configured: list[tuple[Author, str, EntryChange, Entry | None]] = []
+    """The entries that a configuration changed, each with its author, source and new value."""
     has_new_access: bool = False
     """Whether the identities, the security mode or the trusted nodes changed."""
     has_revocation: bool = False

@@ -58,7 +58,18 @@ def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
             f"A different trust rule named {rule.name!r} already exists. To change it, pass "
             "--replace and list all of its options.",
         )
-    if before is None and len(rules) >= RULES_MAX:
+    if refused := refusal_of_rule(rule, rules | {rule.name: rule}):
+        return refused
+    store_rule(catalog, rule)
+    if before is not None:
+        purge_revoked(catalog, PurgeRevoked())
+    access_changed(catalog)
+    return 1
+
+
+def refusal_of_rule(rule: TrustRule, rules: dict[str, TrustRule]) -> Refused | None:
+    """Return a refusal if a rule cannot be one of ``rules``, which includes it."""
+    if len(rules) > RULES_MAX:
         return Refused(
             Invalid.code, f"The limit of {RULES_MAX} trust rules has been reached. Remove one."
         )
@@ -70,30 +81,40 @@ def put_trust_rule(catalog: Catalog, command: PutTrustRule) -> Outcome:
                 "owner of one URL could take over the other's logins. Give each rule its own "
                 "--audience, or require claims that tell them apart.",
             )
-    serial = catalog.next_serial()
+    return None
+
+
+def store_rule(catalog: Catalog, rule: TrustRule) -> None:
+    """Add or replace a rule, and revoke the identities that it no longer accepts."""
+    rules, serial = catalog.identities.rules, catalog.next_serial()
+    before = rules.get(rule.name)
     since = serial if before is None or may_widen(before, rule) else before.since
     precedents = before.precedents if before else ()
     rules[rule.name] = replace(rule, serial=serial, since=since, precedents=precedents)
     if before is not None:
         for identity in _identities_of(catalog, rule.name):
             catalog.identities.put(_under_new_rule(catalog, identity, before, rule))
-        purge_revoked(catalog, PurgeRevoked())
-    access_changed(catalog)
-    return 1
 
 
 def drop_trust_rule(catalog: Catalog, command: DropTrustRule) -> Outcome:
-    if catalog.identities.rules.pop(command.name, None) is None:
+    if command.name not in catalog.identities.rules:
         return Refused(
             Rejected.code,
             f"The trust rule {command.name!r} does not exist. Run 'waypost list trust-rules'.",
         )
-    for identity in _identities_of(catalog, command.name):
-        catalog.identities.put(_revoked(catalog, identity))
+    catalog.declarations.sources.pop(("trust", command.name), None)
+    remove_rule(catalog, command.name)
     purge_revoked(catalog, PurgeRevoked())
-    catalog.applied.has_revocation = True
     access_changed(catalog)
     return 0
+
+
+def remove_rule(catalog: Catalog, name: str) -> None:
+    """Delete a rule, and revoke its identities."""
+    del catalog.identities.rules[name]
+    for identity in _identities_of(catalog, name):
+        catalog.identities.put(_revoked(catalog, identity))
+    catalog.applied.has_revocation = True
 
 
 def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from waypost._server.features.access.configuration import ConfigurationOperations
 from waypost._server.features.access.console_logins import Logins
 from waypost._server.features.access.former_owners import FormerOwners
 from waypost._server.features.access.identities import IdentityOperations
@@ -34,6 +35,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     reachability: Reachability
 
     identities: IdentityOperations
+    configuration: ConfigurationOperations
     logins: Logins
     workload_logins: WorkloadLogins
     former_owners: FormerOwners

@@ -364,6 +364,8 @@ class RequestHandler:
                 self._respond_later(
                     frame_id, wire.ALLOWED, lambda: self._features.identities.handle(access)
                 )
+            case wire.CONFIGURE:
+                self._configure(frame_id, body)
             case wire.AUDIT | wire.ACCESS_LOG:
                 ago_ms = wire.decode_number(body)
                 self._respond_later(frame_id, wire.PIECE, lambda: self._audit(kind, ago_ms))
@@ -670,6 +672,15 @@ class RequestHandler:
     def _client_address(self) -> str:
         """The client's IP address."""
         return self._connection.client_info.address
+
+    def _configure(self, frame_id: int, body: bytes) -> None:
+        request, operations = wire.decode_configuration_request(body), self._features.configuration
+        self._respond_later(
+            frame_id,
+            wire.PIECE,
+            lambda: operations.handle(request, self._client_address),
+            len(body),
+        )
 
     def _respond_later(
         self,

@@ -25,6 +25,7 @@ SESSION: Final = "\0session"
 LOCK_SESSION: Final = "\0lock session"
 OVERRIDE: Final = "\0override"
 ROUTING: Final = "\0routing"
+DECLARATION: Final = "\0declaration"
 _CAPPED: Final = frozenset((KEY, LOCK_SESSION, NODE))
 """The kinds whose total is limited, so that the tenants share them."""
 

@@ -28,7 +28,7 @@ from waypost._protocol.identities import (
     WITHOUT_TOKEN,
     Grants,
     Identity,
-    validate_grants,
+    validate_identity,
     validate_identity_name,
 )
 from waypost._protocol.trust_rules import TrustRule, oldest_first, rule_name_of, validate_trust_rule
@@ -87,7 +87,7 @@ class IdentityOperations:
                 sent_to = await self._change_trust(request)
             case "trust":
                 # Add the rule even if its keys cannot be loaded, as the issuer may start later.
-                rule = self._checked_rule(request.rule)
+                rule = self.admit_rule(request.rule)
                 command = PutTrustRule(rule, request.replaces)
                 outcome, ended = await self._change_rule(rule.name, command)
                 keys_failure = await self._issuers.load(rule)
@@ -130,7 +130,13 @@ class IdentityOperations:
         since = time_text(max(0, self._node.wall_ms() - ago_ms))
         return trail.access_log(since) if of_this_node else trail.lines(since)
 
-    def _checked_rule(self, rule: TrustRule | None) -> TrustRule:
+    async def purge_revoked(self) -> None:
+        """Remove the resources of the identities that have lost their trust rule."""
+        while self._node.catalog.identities.revoked:
+            unwrap((await self._registry.write_as_node([PurgeRevoked()])).outcomes[0])
+
+    def admit_rule(self, rule: TrustRule | None) -> TrustRule:
+        """Return a trust rule if it is valid, and if an admin may add it to this registry."""
         if rule is None:
             raise Invalid("The request has no trust rule. Set the field 'rule'.", field="rule")
         validate_trust_rule(rule)
@@ -150,8 +156,7 @@ class IdentityOperations:
                 locks = sum(kind == LOCK_SESSION for kind, _ in owners.resources_of(name))
                 before[name] = identity, owners.total_of(name).instances, locks
         outcome = await self._commit(command)
-        while node.catalog.identities.revoked:
-            unwrap((await self._registry.write_as_node([PurgeRevoked()])).outcomes[0])
+        await self.purge_revoked()
         table = node.catalog.identities
         gone = [counts for name, counts in before.items() if name not in table.by_name]
         tokens = (token for identity, _, _ in before.values() for token in identity.credentials)
@@ -295,8 +300,5 @@ def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
         return AddCredential(request.name, request.sha256, request.ms)
     if request.name in WITHOUT_TOKEN and request.ms:
         raise Invalid("An identity without a token cannot expire. Omit the lifetime.", field="ms")
-    if request.name in WITHOUT_TOKEN and request.grants.admin:
-        raise Invalid("An identity without a token cannot be an admin.", field="admin")
-    return PutIdentity(
-        request.name, validate_grants(request.grants), request.sha256, request.ms, request.replaces
-    )
+    grants = validate_identity(request.name, request.grants)
+    return PutIdentity(request.name, grants, request.sha256, request.ms, request.replaces)

@@ -21,6 +21,7 @@ from waypost._protocol import wire
 from waypost._protocol.change_counters import COUNTERS, EPOCH_BYTES, counter_of
 from waypost._protocol.commands import (
     AddCredential,
+    Apply,
     Command,
     DropTrustRule,
     PutIdentity,
@@ -70,6 +71,7 @@ _VERSION_BYTES: Final = 8
 """The size of a listing's random version, with which two versions practically never collide."""
 _REVOKING: Final = (
     AddCredential,
+    Apply,
     DropTrustRule,
     PutIdentity,
     PutTrustRule,

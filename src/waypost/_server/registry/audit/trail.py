@@ -30,6 +30,7 @@ import msgspec
 
 from waypost._consensus.storage.files import sync_file
 from waypost._protocol.commands import (
+    Apply,
     Command,
     Operation,
     Outcome,
@@ -38,6 +39,13 @@ from waypost._protocol.commands import (
     Register,
     SetRouting,
     Transact,
+)
+from waypost._protocol.declarations import (
+    DeclaredNamespace,
+    DeclaredService,
+    Entry,
+    EntryChange,
+    key_text,
 )
 from waypost._protocol.identities import Grants
 from waypost._protocol.json_views import AUDIT_GAPS
@@ -153,6 +161,12 @@ class AuditTrail:
             for by, commands, outcomes in applied.attributed:
                 did = [*map(_describe, commands, outcomes)]
                 lines.append(_Line(time, revision, by.name, by.protocol, by.address, did))
+            for author, source, change, entry in applied.configured:
+                if author.name:
+                    did = [_entry_fields(source, change, entry)]
+                    lines.append(
+                        _Line(time, revision, author.name, author.protocol, author.address, did)
+                    )
             self._unwritten.append(_encode_lines(lines))
 
     def saw(self, by: str, what: str, protocol: str, address: str, about: str) -> None:
@@ -353,9 +367,28 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
         fields |= {field: value for field, value in named.items() if value is not None}
     elif isinstance(command, SetRouting):
         fields |= _rule_fields(command.rule)
+    elif isinstance(command, Apply):
+        fields["source"] = command.source
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code
     return fields | _fields(command)
+
+
+def _entry_fields(source: str, change: EntryChange, entry: Entry | None) -> dict[str, Any]:
+    fields: dict[str, Any] = {"what": f"{change.action}-entry", "entry": key_text(change.key)}
+    match entry:
+        case DeclaredService(rollout=plan):
+            fields |= {"min_instances": entry.min_instances, "lanes": entry.lanes}
+            if plan is not None:
+                plan = msgspec.structs.replace(plan, check_url="", notify_url="")
+                fields |= {"rollout": msgspec.to_builtins(plan), "automatic": entry.automatic}
+        case DeclaredNamespace():
+            fields["lanes"] = entry.lanes
+        case Grants():
+            fields["grants"] = _granted(entry)
+        case _:
+            fields |= {} if entry is None else _fields(entry)
+    return fields | {"source": source} | ({"taken_from": change.owner.name} if change.owner else {})
 
 
 def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:

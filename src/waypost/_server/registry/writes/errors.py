@@ -44,9 +44,14 @@ def unapplied(applied: int, error: Exception) -> WaypostError:
     )
 
 
+def error_of(refused: Refused) -> WaypostError:
+    """Build the error for a rejected command."""
+    return ERRORS_BY_CODE.get(refused.code, Rejected)(refused.message)
+
+
 def unwrap(outcome: Outcome) -> int:
     """Return a command's result, or raise the corresponding error if it was rejected."""
     if isinstance(outcome, Refused):
-        raise ERRORS_BY_CODE.get(outcome.code, Rejected)(outcome.message)
+        raise error_of(outcome)
     assert isinstance(outcome, int), "only a transaction may return bytes"
     return outcome

@@ -1,0 +1,1 @@
+"""The commands that keep the configuration in TOML files."""

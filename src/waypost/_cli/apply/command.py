@@ -1,0 +1,169 @@
+"""The commands ``waypost apply``, ``diff`` and ``export``.
+
+They print text even in a pipe, because their output is read in the logs of CI jobs and in files.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import click
+
+from waypost._cli import exits, output
+from waypost._cli.apply import differences
+from waypost._cli.apply.files import Written, entry_text, read_configuration
+from waypost._cli.apply.source import default_source
+from waypost._cli.apply.tables import TABLES, schema_text, table_of, values_of
+from waypost._cli.client_calls import run
+from waypost._cli.options import json_option, server_option, with_options
+from waypost._cli.terminal import echo, visible, warn
+from waypost._client.admin import request_configuration
+from waypost._protocol import wire
+from waypost._protocol.commands import Apply
+from waypost._protocol.configuration import ConfigurationRequest, validate_header
+from waypost._protocol.declarations import EntryKey, key_text
+from waypost.errors import Denied, Invalid, Rejected
+from waypost.model import qualified, validate_namespace
+from waypost.model._limits import REQUEST_BYTES_MAX
+
+_COLORS: Final = {"+": "green", "-": "red", "~": "yellow"}
+
+_namespace_option: Final = click.option(
+    "--namespace", envvar="WAYPOST_NAMESPACE", default="", metavar="NAME", help="The namespace."
+)
+_file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
+    click.argument("path", type=click.Path(exists=True, path_type=Path)),
+    click.option(
+        "--prune",
+        is_flag=True,
+        help="Remove the entries that this source has applied, but that it no longer has.",
+    ),
+    click.option(
+        "--source",
+        metavar="NAME",
+        help="The name under which the registry records the entries. Defaults to the Git "
+        "repository and the path inside it, or else to this machine and the path.",
+    ),
+    click.option(
+        "--take-over",
+        is_flag=True,
+        help="Move the entries to this source if they have another source or none.",
+    ),
+    _namespace_option,
+    server_option,
+    json_option,
+)
+
+
+@click.command(short_help="Apply a configuration from TOML files.")
+@_file_options
+def apply(path: Path, server: str, **options: Any) -> int | None:
+    """Declare the services, namespaces, identities and trust rules in a file or a directory.
+
+    The registry makes all changes or none, and a second run changes nothing. Tokens, instances,
+    splits and running rollouts stay as they are. See docs/how-to/gitops.md.
+    """
+    return run(_send("apply", path, server, **options), f"apply {path}", server)
+
+
+@click.command(short_help="Show what 'apply' would change.")
+@_file_options
+def diff(path: Path, server: str, **options: Any) -> int | None:
+    """Show the changes that 'waypost apply' would make with the same options.
+
+    \b
+    Exit codes: 0 no changes, 5 changes, 4 the registry would refuse them, 64 invalid file.
+    """
+    return run(_send("diff", path, server, **options), f"compare {path}", server)
+
+
+@click.command(short_help="Print the configuration as TOML.")
+@click.option("--schema", is_flag=True, help="Print the JSON Schema of the files instead.")
+@_namespace_option
+@server_option
+@json_option
+def export(schema: bool, namespace: str, server: str) -> int | None:
+    """Print the declared services and namespaces, the identities and the trust rules.
+
+    The output has no secrets, and only the entries that you may change or view. With a namespace,
+    it has only the services of that namespace. Applying the output changes nothing.
+    """
+    if schema:
+        click.echo(schema_text(), nl=False)
+        return exits.OK
+    return run(_export(server, namespace), "export the configuration", server)
+
+
+async def _send(
+    action: Literal["apply", "diff"],
+    path: Path,
+    server: str,
+    *,
+    prune: bool,
+    source: str | None,
+    take_over: bool,
+    namespace: str,
+) -> int:
+    namespace = namespace and validate_namespace(namespace)
+    written = read_configuration(path, namespace)
+    source = default_source(path) if source is None else source
+    header = Apply(source, prunes=prune, namespace=namespace, takes_over=take_over)
+    wanted = header.with_entries({key: each.entry for key, each in written.items()})
+    validate_header(wanted)
+    if len(wire.encode(request := ConfigurationRequest(action, wanted))) > REQUEST_BYTES_MAX:
+        raise Invalid("The configuration is too large. Divide it, and apply each part.")
+    try:
+        result = await request_configuration(server, request)
+    except (Denied, Invalid, Rejected) as error:
+        raise _with_file(error, written) from None
+    has_changes = any(change.is_write for change in result.changes)
+    if output.is_json_chosen():
+        changes = differences.as_json(wanted, result)
+        output.print_json(
+            {"source": source, "namespace": namespace, "changed": has_changes, "changes": changes}
+        )
+    else:
+        for line in differences.as_lines(wanted, result, is_done=action == "apply"):
+            click.secho(visible(line), fg=_COLORS.get(line[0]))
+    for warning in result.warnings:
+        warn(warning)
+    return exits.NOT_AS_WANTED if has_changes and action == "diff" else exits.OK
+
+
+def _with_file(error: Denied | Invalid | Rejected, written: dict[EntryKey, Written]) -> Exception:
+    """Replace the key at the start of a node's error with its place in the files."""
+    for key, (_, place) in written.items():
+        if error.message.startswith(prefix := f"{key_text(key)}: "):
+            return type(error)(f"{place}: {error.message.removeprefix(prefix)}")
+    return error
+
+
+async def _export(server: str, namespace: str) -> int:
+    namespace = namespace and validate_namespace(namespace)
+    request = ConfigurationRequest("export", Apply("", namespace=namespace))
+    result = await request_configuration(server, request)
+    entries, document = result.stored.entries(), dict[str, dict[str, object]]()
+    # The order of the trust rules is their priority, so it is kept.
+    for change in sorted(
+        result.changes,
+        key=lambda each: ([*TABLES].index(each.kind), "" if each.kind == "trust" else each.name),
+    ):
+        name, entry = change.name, entries[change.key]
+        if change.kind == "services":
+            name = _written_name(name, namespace)
+        if output.is_json_chosen():
+            document.setdefault(change.kind, {})[name] = values_of(table_of(entry))
+            continue
+        if change.owner is not None:
+            echo(f"# Source: {change.owner.name}")
+        # TOML is UTF-8, whatever the encoding of the terminal is.
+        click.echo(f"{entry_text((change.kind, name), entry)}\n".encode())
+    if output.is_json_chosen():
+        output.print_json(document)
+    return exits.OK
+
+
+def _written_name(service: str, namespace: str) -> str:
+    """Return the shortest name that stands for a service in a default namespace."""
+    names = service.removeprefix(f"{namespace}/"), service, f"/{service}"
+    return next(name for name in names if qualified(name, namespace) == service)

@@ -1,0 +1,156 @@
+"""Read and write configuration files. Every error names the file and the key."""
+
+import os
+import re
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from waypost._cli.apply.tables import (
+    TABLES,
+    RolloutTable,
+    Table,
+    entry_of,
+    table_of,
+    values_of,
+)
+from waypost._protocol.configuration import validate_entry
+from waypost._protocol.declarations import Entry, EntryKey, key_text, quoted
+from waypost._protocol.identities import Grants, validate_grants
+from waypost.errors import Invalid, did_you_mean
+from waypost.model import qualified
+from waypost.model._limits import REQUEST_BYTES_MAX
+
+_TYPES: Final = {
+    "int": "an integer",
+    "float": "a number",
+    "str": "a string",
+    "bool": "a boolean",
+    "array": "a list",
+    "object": "a table",
+}
+"""The words for the types that msgspec names in its errors."""
+_REFERENCE: Final = "See docs/reference/apply.md."
+
+
+class Written(NamedTuple):
+    """An entry, and its place in the files."""
+
+    entry: Entry
+    place: str
+    """The file and the key as it is spelled there."""
+
+
+def read_configuration(path: Path, namespace: str) -> dict[EntryKey, Written]:
+    """Return the canonical entries in a file or below a directory, or raise ``Invalid``."""
+    files = list(_files_below(path)) if path.is_dir() else [path]
+    if not files:
+        # Otherwise, --prune with a wrong path would delete everything.
+        raise Invalid(f"{path} has no .toml files. Check the path, or add an empty file.")
+    entries = dict[EntryKey, Written]()
+    for file in files:
+        for key, written in _read_file(file, namespace):
+            if (first := entries.setdefault(key, written)) is not written:
+                raise Invalid(
+                    f"{written.place}: The entry is already declared in {first.place}. Remove one."
+                )
+    return entries
+
+
+def _files_below(directory: Path) -> Iterator[Path]:
+    # Unlike a glob, this fails on an unreadable directory, whose entries would be pruned.
+    for name in sorted(os.listdir(directory)):  # noqa: PTH208
+        if not name.startswith("."):
+            if (path := directory / name).is_dir():
+                yield from _files_below(path)
+            elif path.suffix == ".toml":
+                yield path
+
+
+def _read_file(file: Path, namespace: str) -> Iterator[tuple[EntryKey, Written]]:
+    with file.open("rb") as stream:
+        data = stream.read(REQUEST_BYTES_MAX + 1)
+    if len(data) > REQUEST_BYTES_MAX:
+        raise Invalid(f"{file} is larger than {REQUEST_BYTES_MAX >> 20} MiB. Divide it.")
+    try:
+        document = tomllib.loads(data.decode("utf-8-sig"))
+    except (ValueError, RecursionError) as error:
+        raise Invalid(f"{file}: The file is not valid TOML. {error}.") from None
+    for written_kind, tables in document.items():
+        kind = next((each for each in TABLES if each == written_kind), None)
+        if kind is None:
+            hint = did_you_mean(written_kind, TABLES) or f" Use {', '.join(TABLES)}."
+            raise _invalid(file, (written_kind,), f"The table is unknown.{hint}")
+        if not isinstance(tables, dict):
+            raise _invalid(file, (kind,), f"The value is not a table. Write [{kind}.NAME].")
+        for name, values in document[kind].items():
+            table = _convert(file, (kind, name), values, TABLES[kind])
+            full = qualified(name, namespace) if kind == "services" else name
+            try:
+                full, entry = validate_entry(full, entry_of(full, table))
+            except Invalid as error:
+                raise _invalid(file, (kind, name, *_key_of(error, table)), error.message) from None
+            yield (kind, full), Written(entry, f"{file}: {key_text((kind, name))}")
+
+
+def _invalid(file: Path, key: tuple[str, ...], message: str) -> Invalid:
+    return Invalid(f"{file}: {key_text(key)}: {message}", field=key_text(key))
+
+
+def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[Table]) -> Table:
+    try:
+        return msgspec.convert(values, kind)
+    except msgspec.ValidationError as error:
+        problem, _, path = str(error).partition(" - at `$")
+    inner = tuple(re.findall(r"\.(\w+)", path))
+    if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", problem, re.DOTALL):
+        known = (RolloutTable if inner else kind).__struct_fields__
+        hint = did_you_mean(unknown[1], known) or f" {_REFERENCE}"
+        if re.search("token|secret|password", unknown[1]) and key[0] == "identities":
+            hint = " A file never has secrets. Create the token with 'waypost rotate'."
+        raise _invalid(file, (*key, *inner, unknown[1]), f"The key is unknown.{hint}")
+    if missing := re.fullmatch(r"Object missing required field `(.*)`", problem):
+        raise _invalid(file, (*key, missing[1]), "The key is missing. Add it.")
+    problem = re.sub(r"`(\w+)`", lambda word: _TYPES.get(word[1], word[0]), problem)
+    raise _invalid(file, (*key, *inner), f"{problem}. {_REFERENCE}")
+
+
+def _key_of(error: Invalid, table: Table) -> tuple[str, ...]:
+    """Return the key inside a table that an error refers to, if there is a single one."""
+    field = error.field.removesuffix("_ms")
+    if field in table.__struct_fields__:
+        return (field,)
+    if hasattr(table, "rollout"):
+        return ("rollout", field) if field in RolloutTable.__struct_fields__ else ()
+    for key, value in values_of(table).items():
+        if key in Grants.__struct_fields__ and field in ("grants", "service"):
+            try:
+                validate_grants(Grants(**{"resolve": ("*",), key: value}))
+            except Invalid:
+                return (key,)
+    return ()
+
+
+def entry_text(key: EntryKey, entry: Entry) -> str:
+    """Format an entry as a table of TOML."""
+    lines = (line_text((name,), value) for name, value in values_of(table_of(entry)).items())
+    return "\n".join((f"[{key_text(key)}]", *lines))
+
+
+def line_text(key: tuple[str, ...], value: object) -> str:
+    """Format a key and its value as a line of TOML."""
+    return f"{key_text(key)} = {_value_text(value)}"
+
+
+def _value_text(value: Any) -> str:
+    if isinstance(value, str):
+        return quoted(value)
+    if isinstance(value, bool | int | float):
+        return repr(value).lower().removesuffix(".0")
+    if hasattr(value, "items"):
+        pairs = ", ".join(line_text((key,), each) for key, each in value.items())
+        return f"{{ {pairs} }}" if pairs else "{}"
+    return f"[{', '.join(map(_value_text, value))}]"

@@ -1,0 +1,331 @@
+"""The tables of a configuration file, and their conversion to and from the registry's entries.
+
+The JSON Schema and the reference page are generated from these structs.
+"""
+
+import os
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import asdict
+
+from waypost._protocol.configuration import VARIABLE_PATTERN
+from waypost._protocol.declarations import (
+    WEBHOOKS,
+    DeclaredNamespace,
+    DeclaredService,
+    Entry,
+    EntryKind,
+)
+from waypost._protocol.durations import DURATION_PATTERN, format_duration, parse_duration
+from waypost._protocol.identities import Grants
+from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan
+from waypost._protocol.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
+from waypost.errors import Invalid
+from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
+
+_PLAN: Final = RolloutPlan()
+_PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
+_RULE_KEYS: Final = {
+    "issuer": "issuer",
+    "audience": "audience",
+    "jwks_url": "jwks_url",
+    "jwks_file": "jwks_file",
+    "issuer_ca_file": "ca_file",
+    "issuer_token_file": "token_file",
+    "lowercase_name": "lowercases_name",
+}
+"""The field of ``TrustRule`` for each key whose value needs no conversion."""
+
+_Names = tuple[str, ...]
+
+
+def _about(text: str, **schema: object) -> Meta:
+    """Describe a key. Only editors check ``schema``, as the command has its own messages."""
+    return Meta(description=text, extra_json_schema=schema or None)
+
+
+def _duration(text: str) -> Meta:
+    return _about(text, pattern=DURATION_PATTERN)
+
+
+def _variable(field: str) -> Meta:
+    text = f"The environment variable that holds the value of {field}, if that URL has a secret."
+    return _about(text, pattern=VARIABLE_PATTERN)
+
+
+def _time_text(ms: int) -> str:
+    """Format a duration without the units that are zero, such as "2m" for "2m0s"."""
+    text = format_duration(ms * 10**6)
+    text = text.removesuffix("0s") if text.endswith("m0s") else text
+    return text.removesuffix("0m") if text.endswith("h0m") else text
+
+
+class _Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    pass
+
+
+class RolloutTable(_Table, frozen=True, kw_only=True):
+    """The plan for the rollouts of a service. A rollout that has started keeps its plan."""
+
+    automatic: Annotated[
+        bool, _about("Whether a new version gets no calls when it appears, and is then rolled out.")
+    ] = False
+    steps: Annotated[
+        tuple[Annotated[float, _about("A percentage.", minimum=0.01, maximum=100)], ...],
+        _about("The new version's increasing shares, in percent. 100 is held at 95 first."),
+    ] = _PLAN.steps
+    hold: Annotated[
+        str, _duration("How long the new version must be healthy and observed in each step.")
+    ] = _time_text(_PLAN.hold_ms)
+    instances: Annotated[
+        int,
+        _about(
+            "The healthy instances that the new version needs for all calls. 0 stands for the old "
+            "version's number.",
+            minimum=0,
+        ),
+    ] = _PLAN.instances
+    max_error_increase: Annotated[
+        float,
+        _about(
+            "The percentage points by which the error rate may exceed 1.25 times the old "
+            "version's.",
+            exclusiveMinimum=0,
+        ),
+    ] = _PLAN.max_error_increase
+    max_slowdown: Annotated[
+        float,
+        _about("The factor by which the latency may exceed the old version's.", exclusiveMinimum=1),
+    ] = _PLAN.max_slowdown
+    warm_up: Annotated[str, _duration("How long the latency of each new instance is ignored.")] = (
+        _time_text(_PLAN.warm_up_ms)
+    )
+    stall_timeout: Annotated[
+        str, _duration("How long the new version may lack a healthy instance or reported calls.")
+    ] = _time_text(_PLAN.stall_timeout_ms)
+    deadline: Annotated[
+        str,
+        _duration(
+            "The time within which a rollout must complete. 0s stands for about an hour more than "
+            "the holds and the warm-up."
+        ),
+    ] = _time_text(_PLAN.deadline_ms)
+    on_failure: Annotated[
+        RolloutFailureAction,
+        _about("Whether a rollout that fails returns the calls to the old version, or pauses."),
+    ] = _PLAN.on_failure
+    witnesses: Annotated[
+        _Names, _about("The only consumers whose reports count: identities, or @RULE.")
+    ] = ()
+    check_url: Annotated[
+        str, _about("A webhook that must respond with a 2xx status before each further step.")
+    ] = ""
+    check_url_env: Annotated[str | UnsetType, _variable("check_url")] = UNSET
+    notify_url: Annotated[
+        str, _about("A webhook that receives each change of the step or the state.")
+    ] = ""
+    notify_url_env: Annotated[str | UnsetType, _variable("notify_url")] = UNSET
+
+
+class ServiceTable(_Table, frozen=True, kw_only=True):
+    """A service that is expected to exist, even while it has no instances."""
+
+    min_instances: Annotated[
+        int,
+        _about(
+            "The number of usable instances below which the service is degraded.",
+            minimum=0,
+            maximum=INSTANCES_PER_SERVICE_MAX,
+        ),
+    ] = DeclaredService().min_instances
+    lanes: Annotated[
+        bool | UnsetType,
+        _about("Whether instances may register in lanes. By default, the namespace decides."),
+    ] = UNSET
+    rollout: Annotated[RolloutTable | UnsetType, _about("The plan for rollouts.")] = UNSET
+
+
+class NamespaceTable(_Table, frozen=True, kw_only=True):
+    """The settings for all services of a namespace."""
+
+    lanes: Annotated[bool, _about("Whether instances may register in lanes.")] = False
+
+
+class _GrantsTable(_Table, frozen=True, kw_only=True):
+    namespace: Annotated[
+        str, _about("The default namespace, which also applies to the services in these grants.")
+    ] = ""
+    register: Annotated[
+        _Names, _about("The services that it may register. A final * matches any text.")
+    ] = ()
+    lanes: Annotated[_Names, _about("The services that it may register, but only in a lane.")] = ()
+    resolve: Annotated[_Names, _about("The services that it may look up.")] = ()
+    operate: Annotated[
+        _Names, _about("The services that it may declare, drain, split and roll out.")
+    ] = ()
+    keys: Annotated[_Names, _about("The keys or prefixes that it may read, write and lock.")] = ()
+    keys_read: Annotated[_Names, _about("The keys or prefixes that it may read.")] = ()
+    agent: Annotated[_Names, _about("The machines for which it may run an agent.")] = ()
+    nomad: Annotated[_Names, _about("The machines on which it may remove Nomad's services.")] = ()
+    viewer: Annotated[bool, _about("Whether it may read everything but keys and backups.")] = False
+
+
+class IdentityTable(_GrantsTable, frozen=True, kw_only=True):
+    """An identity, which has exactly the listed grants. Its tokens come from 'waypost rotate'."""
+
+    admin: Annotated[bool, _about("Whether it has all permissions.")] = False
+
+
+class TrustTable(_GrantsTable, frozen=True, kw_only=True):
+    """A trust rule. A workload that logs in has exactly the listed grants, which may use {name}."""
+
+    issuer: Annotated[str, _about("The required 'iss' claim.")]
+    audience: Annotated[str, _about("The required 'aud' claim.")]
+    claims: Annotated[
+        dict[str, str | _Names],
+        _about("The glob that each claim must match, or several. One glob may contain {name}."),
+    ]
+    lowercase_name: Annotated[
+        bool, _about("Whether {name} also matches uppercase letters, and converts them.")
+    ] = False
+    lifetime: Annotated[
+        str, _duration("The longest time that a token stays valid after its login.")
+    ] = _time_text(LIFETIME_MS)
+    leeway: Annotated[
+        str, _duration("The tolerated difference between the clocks of the issuer and the nodes.")
+    ] = _time_text(LEEWAY_MS)
+    jwks_url: Annotated[str, _about("The URL of the issuer's keys, instead of discovery.")] = ""
+    jwks_file: Annotated[str, _about("The file on each node that has the issuer's keys.")] = ""
+    issuer_ca_file: Annotated[str, _about("The file on each node that has the issuer's CA.")] = ""
+    issuer_token_file: Annotated[
+        str, _about("The file on each node that has a bearer token for the issuer.")
+    ] = ""
+
+
+class ConfigurationFile(_Table, frozen=True):
+    """A file for 'waypost apply'."""
+
+    services: dict[str, ServiceTable] = {}
+    namespaces: dict[str, NamespaceTable] = {}
+    identities: dict[str, IdentityTable] = {}
+    trust: dict[str, TrustTable] = {}
+
+
+Table = ServiceTable | NamespaceTable | IdentityTable | TrustTable
+TABLES: Final[dict[EntryKind, type[Table]]] = {
+    "namespaces": NamespaceTable,
+    "services": ServiceTable,
+    "identities": IdentityTable,
+    "trust": TrustTable,
+}
+"""The type of the entries of each kind, in the order of an export."""
+
+
+def schema_text() -> str:
+    """Return the JSON Schema of a file, in draft 7, which all editors for TOML support."""
+    _, definitions = msgspec.json.schema_components(
+        [ConfigurationFile], ref_template="#/definitions/{name}"
+    )
+    root = definitions.pop(ConfigurationFile.__name__) | {"title": "Waypost configuration"}
+    schema = {"$schema": "http://json-schema.org/draft-07/schema#", **root}
+    encoded = msgspec.json.encode(schema | {"definitions": definitions})
+    return msgspec.json.format(encoded).decode() + "\n"
+
+
+def entry_of(name: str, table: Table) -> Entry:
+    """Convert a table to an entry, or raise ``Invalid``. Secret URLs come from the environment."""
+    match table:
+        case ServiceTable():
+            return _service_of(table)
+        case NamespaceTable():
+            return DeclaredNamespace(lanes=table.lanes)
+        case IdentityTable():
+            return Grants(**asdict(table))
+        case TrustTable():
+            claims = tuple(
+                (claim, glob)
+                for claim, globs in table.claims.items()
+                for glob in ((globs,) if isinstance(globs, str) else globs)
+            )
+            return TrustRule(
+                name,
+                claims=claims,
+                grants=Grants(
+                    **{key: getattr(table, key) for key in _GrantsTable.__struct_fields__}
+                ),
+                lifetime_ms=_ms(table, "lifetime"),
+                leeway_ms=_ms(table, "leeway"),
+                **{field: getattr(table, key) for key, field in _RULE_KEYS.items()},
+            )
+
+
+def _service_of(table: ServiceTable) -> DeclaredService:
+    lanes = None if table.lanes is UNSET else table.lanes
+    if (rollout := table.rollout) is UNSET:
+        return DeclaredService(min_instances=table.min_instances, lanes=lanes)
+    plan = {key: value for key, value in asdict(rollout).items() if hasattr(_PLAN, key)}
+    plan |= {f"{key}_ms": _ms(rollout, key) for key in _PLAN_DURATIONS}
+    variables = dict[str, str]()
+    for field in WEBHOOKS:
+        if (variable := getattr(rollout, f"{field}_env")) is not UNSET:
+            if plan[field]:
+                raise Invalid(f"The table also has {field}_env. Remove one of them.", field=field)
+            variables[field], plan[field] = variable, os.environ.get(variable, "").strip()
+    return DeclaredService(
+        min_instances=table.min_instances,
+        lanes=lanes,
+        rollout=RolloutPlan(**plan),
+        automatic=rollout.automatic,
+        variables=variables,
+    )
+
+
+def _ms(table: _Table, key: str) -> int:
+    try:
+        return round(parse_duration(getattr(table, key)) * 1000)
+    except ValueError as error:
+        raise Invalid(str(error), field=key) from None
+
+
+def table_of(entry: Entry) -> Table:
+    """Convert an entry to its table, which has no secret URLs."""
+    match entry:
+        case DeclaredService():
+            lanes = UNSET if entry.lanes is None else entry.lanes
+            rollout = _rollout_table(entry.without_secrets)
+            return ServiceTable(min_instances=entry.min_instances, lanes=lanes, rollout=rollout)
+        case DeclaredNamespace():
+            return NamespaceTable(lanes=entry.lanes)
+        case Grants():
+            return IdentityTable(**asdict(entry))
+        case TrustRule():
+            globs = dict[str, _Names]()
+            for claim, glob in entry.globs:
+                globs[claim] = (*globs.get(claim, ()), glob)
+            return TrustTable(
+                claims={claim: each if each[1:] else each[0] for claim, each in globs.items()},
+                lifetime=_time_text(entry.lifetime_ms),
+                leeway=_time_text(entry.leeway_ms),
+                **{key: getattr(entry, field) for key, field in _RULE_KEYS.items()},
+                **{key: getattr(entry.grants, key) for key in _GrantsTable.__struct_fields__},
+            )
+
+
+def _rollout_table(service: DeclaredService) -> RolloutTable | UnsetType:
+    if service.rollout is None:
+        return RolloutTable(automatic=True) if service.automatic else UNSET
+    values = asdict(service.rollout)
+    values |= {key: _time_text(values.pop(f"{key}_ms")) for key in _PLAN_DURATIONS}
+    values |= {f"{field}_env": variable for field, variable in service.variables.items()}
+    return RolloutTable(automatic=service.automatic, **values)
+
+
+def values_of(table: msgspec.Struct) -> dict[str, Any]:
+    """Return the keys of a table that differ from their defaults, the required ones first."""
+    values = dict[str, Any]()
+    for field in sorted(msgspec.structs.fields(table), key=lambda field: not field.required):
+        if (value := getattr(table, field.name)) != field.default:
+            values[field.name] = values_of(value) if isinstance(value, _Table) else value
+    return values

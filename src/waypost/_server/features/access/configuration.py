@@ -1,0 +1,205 @@
+"""Compare, apply and export the configuration: services, namespaces, identities and trust rules.
+
+The catalog decides on the changes (``catalog/declarations.py``). This module adds the checks that
+need the network, and writes nothing to the log if nothing would change.
+"""
+
+import asyncio
+from collections.abc import Generator
+from contextlib import contextmanager
+
+from msgspec.structs import replace
+
+from waypost._protocol.commands import Apply, Refused
+from waypost._protocol.configuration import (
+    ConfigurationRequest,
+    ConfigurationResult,
+    validate_entry,
+    validate_header,
+)
+from waypost._protocol.declarations import (
+    WEBHOOKS,
+    DeclaredService,
+    Entry,
+    EntryChange,
+    EntryKey,
+    key_text,
+)
+from waypost._protocol.identities import WITHOUT_TOKEN, Grants
+from waypost._server.catalog.declarations import (
+    Applicant,
+    applicant_of,
+    plan,
+    stored_entry,
+    stored_keys,
+)
+from waypost._server.features.access.identities import IdentityOperations
+from waypost._server.features.access.trusted_issuers import TrustedIssuers
+from waypost._server.features.checks.webhooks import Webhooks
+from waypost._server.registry.auth.principals import PRINCIPAL, origin_of
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.writes.errors import error_of, unwrap
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Denied, Invalid, Rejected
+from waypost.model import namespace_of
+
+
+class ConfigurationOperations:
+    """The operations behind ``waypost apply``, ``diff`` and ``export``."""
+
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        identities: IdentityOperations,
+        issuers: TrustedIssuers,
+        webhooks: Webhooks,
+    ) -> None:
+        self._registry, self._node = registry, registry.node
+        self._identities, self._issuers, self._webhooks = identities, issuers, webhooks
+
+    async def handle(self, request: ConfigurationRequest, client: str = "") -> ConfigurationResult:
+        """Perform a request from the address ``client``.
+
+        Raises:
+            Invalid: An entry is invalid, a webhook is blocked, or a limit is exceeded.
+            Denied: The principal may not declare an entry.
+            Rejected: An entry belongs to another source, or the result would break a rule.
+        """
+        self._node.admit("list")
+        await self._node.barrier()
+        if (principal := PRINCIPAL.get()) is not None:
+            principal.refresh()
+        applicant = applicant_of(self._node.catalog, principal.identity.name if principal else "")
+        if request.action == "export":
+            return await self._export(applicant, request.configuration.namespace)
+        # A viewer sees the changes that an admin would make, so a review needs no right to write.
+        is_review = request.action == "diff" and applicant.grants.viewer
+        if is_review:
+            applicant = Applicant(applicant.tenant, Grants(admin=True))
+        command = await self._validated(request.configuration, applicant)
+        if isinstance(changes := plan(self._node.catalog, command, applicant), Refused):
+            raise error_of(changes)
+        result = self._result(changes)
+        writes = [change for change in changes if change.action in ("add", "change", "take")]
+        if not is_review:
+            command = await self._admit(command, writes, client, is_diff=request.action == "diff")
+        if request.action == "diff" or not any(change.is_write for change in changes):
+            return result
+        unwrap((await self._registry.write([command])).outcomes[0])
+        if any(change.kind == "trust" and change.is_write for change in changes):
+            await self._identities.purge_revoked()
+        return replace(result, warnings=await self._warnings(command, writes))
+
+    async def _validated(self, configuration: Apply, applicant: Applicant) -> Apply:
+        validate_header(configuration)
+        entries = dict[EntryKey, Entry]()
+        async for key, written in cooperatively(configuration.entries().items()):
+            with _about(key):
+                name, entry = validate_entry(key[1], written)
+                if (key[0], name) in entries:
+                    raise Invalid("The entry appears twice. Remove one.", field="name")
+                if isinstance(entry, DeclaredService) and applicant.may_read((key[0], name)):
+                    entry = self._with_stored_urls(name, entry)
+            entries[key[0], name] = entry
+        return configuration.with_entries(entries)
+
+    def _with_stored_urls(self, name: str, service: DeclaredService) -> DeclaredService:
+        """Fill in the URLs of the variables that are not set where the command runs."""
+        before = self._node.catalog.declarations.services.get(name) or DeclaredService()
+        for field, variable in service.variables.items():
+            assert service.rollout is not None
+            if getattr(service.rollout, field):
+                continue
+            if before.variables.get(field) == variable:
+                url = {field: getattr(before.rollout, field)}
+                service = replace(service, rollout=replace(service.rollout, **url))
+        return service
+
+    async def _admit(
+        self, command: Apply, writes: list[EntryChange], client: str, *, is_diff: bool
+    ) -> Apply:
+        """Check the changed trust rules and webhooks, and add the origins of the webhooks."""
+        services, stored = dict(command.services), self._node.catalog.declarations.services
+        origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
+        admitted = {""}
+        for change in writes:
+            with _about(change.key):
+                if change.kind == "trust" and change.action != "take":
+                    self._identities.admit_rule(command.trust[change.name])
+                if change.kind != "services":
+                    continue
+                service, before = services[change.name], stored.get(change.name)
+                urls = _urls(service)
+                if not is_diff:
+                    _require_variables(service)
+                if before is not None and _urls(before) == urls:
+                    services[change.name] = replace(service, origin=before.origin)
+                elif any(urls):
+                    services[change.name] = replace(service, origin=origin)
+                    for field, url in zip(WEBHOOKS, urls, strict=True):
+                        if url not in admitted:
+                            await self._webhooks.validate(url, origin, field)
+                            admitted.add(url)
+        return replace(command, services=services)
+
+    async def _warnings(self, command: Apply, writes: list[EntryChange]) -> list[str]:
+        rules = [command.trust[change.name] for change in writes if change.kind == "trust"]
+        failures = await asyncio.gather(*map(self._issuers.load, rules))
+        return [
+            f"The trust rule {rule.name!r} was saved, but the node cannot load its keys "
+            f"({failure}). Repair the issuer, or correct the rule."
+            for rule, failure in zip(rules, failures, strict=True)
+            if failure
+        ] + [
+            f"The identity {change.name!r} has no token yet. Run 'waypost rotate {change.name}'."
+            for change in writes
+            if (change.kind, change.action) == ("identities", "add")
+            and change.name not in WITHOUT_TOKEN
+        ]
+
+    async def _export(self, applicant: Applicant, namespace: str) -> ConfigurationResult:
+        catalog, changes = self._node.catalog, list[EntryChange]()
+        entries = dict[EntryKey, Entry]()
+        async for key in cooperatively(stored_keys(catalog)):
+            is_selected = not namespace or (
+                key[0] == "services" and namespace_of(key[1]) == namespace
+            )
+            if is_selected and applicant.may_read(key) and (entry := self._shown(key)):
+                changes.append(EntryChange(*key, "keep", catalog.declarations.sources.get(key)))
+                entries[key] = entry
+        return ConfigurationResult(changes, Apply("").with_entries(entries))
+
+    def _result(self, changes: list[EntryChange]) -> ConfigurationResult:
+        keys = (change.key for change in changes if change.action != "keep")
+        entries = {key: entry for key in keys if (entry := self._shown(key))}
+        return ConfigurationResult(changes, Apply("").with_entries(entries))
+
+    def _shown(self, key: EntryKey) -> Entry | None:
+        entry = stored_entry(self._node.catalog, key)
+        return entry.without_secrets if isinstance(entry, DeclaredService) else entry
+
+
+def _urls(service: DeclaredService) -> tuple[str, ...]:
+    return tuple(getattr(service.rollout, field, "") for field in WEBHOOKS)
+
+
+def _require_variables(service: DeclaredService) -> None:
+    for field, variable in service.variables.items():
+        if not getattr(service.rollout, field):
+            raise Invalid(
+                f"The variable ${variable} in {field}_env is not set, and the registry has no "
+                "earlier value. Set it to the webhook's URL.",
+                field=f"{field}_env",
+            )
+
+
+@contextmanager
+def _about(key: EntryKey) -> Generator[None]:
+    """Name an entry in the errors of the ``with`` block."""
+    try:
+        yield
+    except Invalid as error:
+        raise Invalid(f"{key_text(key)}: {error.message}", field=error.field) from None
+    except (Denied, Rejected) as error:
+        kind = Denied if isinstance(error, Denied) else Rejected
+        raise kind(f"{key_text(key)}: {error.message}") from None
