@@ -1,0 +1,245 @@
+"""Tests for ``waypost apply``, ``diff`` and ``export`` on a secured node."""
+
+import json
+import subprocess
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx2
+import pytest
+
+from tests.support.nodes import secured_config, server_in_thread
+from tests.support.processes import Cli, Result
+from tests.support.secured import bearer, connection_string_for
+from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+from waypost._server.app import Server
+
+ORDERS = """
+[services.orders]
+min_instances = 2
+rollout = { steps = [1, 10, 50, 100], hold = "5m", automatic = true }
+"""
+TEAMS = """
+[identities.shop]
+operate = ["orders", "cart"]
+[identities.rival]
+operate = ["orders", "ads"]
+[identities.reviewer]
+viewer = true
+"""
+
+
+class Site:
+    """A secured node, and commands that run as its operator or as an identity."""
+
+    def __init__(self, cli: Cli, server: Server) -> None:
+        self.cli, self.server = cli, server
+        self._strings = {"": connection_string_for(server)}
+
+    def run(self, *arguments: str, by: str = "") -> Result:
+        if by not in self._strings:
+            self._strings[by] = self.run("rotate", by, "--json").json["waypost"]
+        return self.cli.run(*arguments, server=self._strings[by])
+
+    def send(self, action: str, text: str, *options: str, by: str = "", file: str = "a") -> Result:
+        (path := self.cli.directory / f"{file}.toml").write_text(text)
+        return self.run(action, str(path), *options, by=by)
+
+    def apply(self, text: str, *options: str, by: str = "", file: str = "a") -> Result:
+        done = self.send("apply", text, *options, by=by, file=file)
+        assert done.code == 0, done.err
+        return done
+
+    def names(self, kind: str = "services", by: str = "") -> list[str]:
+        return list(tomllib.loads(self.run("export", by=by).out).get(kind, ()))
+
+    @property
+    def revision(self) -> int:
+        return self.server.node.catalog.revision
+
+
+@pytest.fixture
+def site(cli: Cli) -> Iterator[Site]:
+    with server_in_thread(secured_config(cli.directory / "data")) as thread:
+        yield Site(cli, thread.server)
+
+
+def test_diff_predicts_apply_and_a_second_run_writes_nothing(site: Site) -> None:
+    site.apply(ORDERS)
+    changed = ORDERS.replace("5m", "90s") + "[namespaces.staging]\nlanes = true"
+
+    shown = site.send("diff", changed)
+    assert (shown.code, shown.out.splitlines()[:-1]) == (
+        5,
+        [
+            "+ [namespaces.staging]",
+            "+     lanes = true",
+            "~ [services.orders]",
+            '-     rollout.hold = "5m"',
+            '+     rollout.hold = "1m30s"',
+        ],
+    )
+    assert site.send("diff", changed, "--json").json == site.apply(changed, "--json").json
+    revision = site.revision
+    assert site.send("diff", changed).code == 0
+    assert site.apply(changed, "--prune").out.startswith("No changes.")
+    assert site.revision == revision
+
+
+def test_prune_removes_only_the_entries_of_its_source_and_namespace(site: Site) -> None:
+    site.apply("[services.other]", file="b")
+    for namespace in "staging", "production":
+        site.apply(
+            '[services.orders]\n[services.cart]\n[services."/dns"]', "--namespace", namespace
+        )
+
+    stale = site.send("diff", "[services.orders]", "--namespace", "production")
+    assert (stale.code, stale.out[:30]) == (0, '? [services."production/cart"]')
+    site.apply("[services.orders]", "--namespace", "production")
+    assert "production/cart" in site.names()
+    site.apply("[services.orders]", "--namespace", "production", "--prune")
+
+    assert site.names() == ["dns", "other", "production/orders", "staging/cart", "staging/orders"]
+    assert site.names() == list(site.run("export", "--json").json["services"])
+    selected = site.run("export", "--namespace", "staging", "--json").json
+    assert selected == {"services": {"cart": {}, "orders": {}}}
+
+
+def test_team_applies_and_sees_only_its_own_services(site: Site) -> None:
+    site.apply(TEAMS + "[services.billing]", file="admin")
+    site.apply(ORDERS, by="shop")
+
+    for foreign in "[services.billing]", "[identities.shop]\nadmin = true", "[namespaces.staging]":
+        for action in "diff", "apply":
+            denied = site.send(action, f"[services.cart]\n{foreign}", by="shop")
+            assert denied.code == 4
+            assert f"a.toml: {foreign[1:].partition(']')[0]}: " in denied.err
+    assert (site.names(by="shop"), site.names("identities", by="shop")) == (["orders"], [])
+    assert site.send("diff", "[services.orders]", by="reviewer").code == 5
+    assert site.send("apply", "[services.orders]", by="reviewer").code == 4
+
+
+def test_tenant_cannot_prune_or_change_by_naming_another_tenants_source(site: Site) -> None:
+    site.apply(TEAMS, file="admin")
+    site.apply(ORDERS + "[services.cart]", by="shop")
+
+    site.apply(ORDERS, by="rival")
+    pruned = site.apply("[services.ads]", "--prune", by="rival")
+    assert "only shop or an admin can prune it" in pruned.out
+    assert "cart" not in pruned.out
+    assert (
+        "belongs to the identity 'shop'" in site.send("apply", "[services.orders]", by="rival").err
+    )
+    assert site.names() == ["ads", "cart", "orders"]
+
+    site.apply(ORDERS, "--take-over", by="rival")
+    site.apply("", "--prune", by="shop")
+    assert site.names() == ["ads", "orders"]
+    lines = map(json.loads, site.run("audit", "--by", "rival").out.splitlines())
+    assert ("take-entry", "services.orders") in [
+        (did["what"], did.get("entry")) for line in lines for did in line["did"]
+    ]
+
+
+def test_tokens_survive_a_change_and_end_with_the_entry(site: Site) -> None:
+    assert "waypost rotate shop" in site.apply(TEAMS).err
+    assert site.names(by="shop") == []
+
+    site.apply(TEAMS.replace('"cart"', '"ads"') + "[services.ads]")
+    assert site.names(by="shop") == ["ads"]
+    site.apply("", "--prune")
+    assert "The token is unknown" in site.run("export", by="shop").err
+
+
+def test_identity_from_allow_is_pruned_only_after_it_was_taken_over(site: Site) -> None:
+    site.run("allow", "orders")
+    exported = site.run("export").out
+
+    site.apply(exported)
+    site.apply("", "--prune")
+    assert site.names("identities") == ["orders"]
+    site.apply(exported, "--take-over")
+    site.run("revoke", "orders")
+    site.run("allow", "orders")
+    site.apply("", "--prune")
+    assert site.names("identities") == ["orders"]
+    site.apply(exported, "--take-over")
+    site.apply("", "--prune")
+    assert site.names("identities") == []
+
+
+def test_last_admin_is_kept_and_nothing_else_changes(site: Site) -> None:
+    site.apply("[identities.ann]\nadmin = true\n[identities.bob]")
+    site.names(by="ann")
+
+    # The new admin would have no token.
+    for text in "[identities.ann]\n", "[identities.bob]\nadmin = true\n":
+        refused = site.send("apply", text + ORDERS, "--prune")
+        assert (refused.code, "'ann' is the only admin" in refused.err) == (4, True)
+    assert site.names() == []
+    site.names(by="bob")
+    site.apply("[identities.bob]\nadmin = true", "--prune")
+
+
+def test_changed_trust_rule_ends_only_the_logins_that_it_refuses(site: Site) -> None:
+    (keys := site.cli.directory / "jwks").write_text(jwks(KEY))
+    rule = (
+        f'[trust.prod]\nissuer = "{RULE.issuer}"\naudience = "waypost"\njwks_file = "{keys}"\n'
+        'register = ["{name}"]\nclaims.app = "{name}"\n'
+    )
+    site.apply(rule)
+    url = f"http://{site.server.addresses['http']}/v1/"
+    with httpx2.Client(base_url=url, timeout=30, verify=False) as http:
+        for name in "orders", "pay":
+            login = {"BearerToken": signed(sub=f"shop:{name}", app=name)}
+            token = bearer(http.post("acl/login", json=login).json()["SecretID"])
+            http.put(
+                "agent/service/register", json={"Name": name}, headers=token
+            ).raise_for_status()
+
+    site.apply(rule + 'claims.sub = "shop:orders"')
+    assert site.server.node.catalog.service_names() == ["orders"]
+    site.apply("", "--prune")
+    assert site.server.node.catalog.service_names() == []
+
+
+def test_secret_url_stays_out_of_all_output(site: Site) -> None:
+    text = '[services.orders]\nrollout.notify_url_env = "HOOK_URL"\n'
+    assert site.send("diff", text).code == 5
+    assert "a.toml: services.orders: The variable $HOOK_URL" in site.send("apply", text).err
+    site.cli.env["HOOK_URL"] = "http://169.254.169.254/hunter2"
+    results = [site.send("apply", text)]
+    assert "may not connect" in results[0].err
+
+    for version in "12":
+        site.cli.env["HOOK_URL"] = url = f"http://127.0.0.1:1/hunter2?v={version}"
+        results += [site.send("diff", text, "--json"), site.apply(text)]
+    assert "environment variable has changed" in results[-1].out
+    del site.cli.env["HOOK_URL"]
+    results += [site.apply(text + "min_instances = 3"), site.run("audit"), site.run("export")]
+
+    assert site.send("diff", results[-1].out).code == 0
+    assert "hunter2" not in repr(results)
+    stored = site.server.node.catalog.declarations.services["orders"]
+    assert stored.rollout is not None
+    assert (stored.rollout.notify_url, bool(stored.origin)) == (url, True)
+
+
+def test_clones_of_a_repository_are_one_source(site: Site) -> None:
+    def clone(name: str, remote: str, text: str) -> Path:
+        (directory := site.cli.directory / name / "waypost").mkdir(parents=True)
+        for command in ["init", "-q"], ["remote", "add", "origin", remote]:
+            subprocess.run(["git", *command], cwd=directory.parent, check=True)
+        (directory / "services.toml").write_text(text)
+        return directory
+
+    clones = (
+        clone("laptop", "git@git.example:Acme/shop.git", "[services.a]\n[services.b]"),
+        clone("rival", "git@git.example:acme/ads.git", "[services.c]"),
+        clone("ci", "https://job:hunter2@git.example:8443/acme/shop", "[services.a]"),
+    )
+    results = [site.run("apply", str(each), "--prune", "--json") for each in clones]
+
+    assert results[-1].json["source"] == "git.example/acme/shop:waypost"
+    assert site.names() == ["a", "c"]
