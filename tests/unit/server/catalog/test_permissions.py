@@ -15,6 +15,7 @@ from waypost._protocol.commands import (
     ActFor,
     AddCredential,
     AdmitNode,
+    Apply,
     Attach,
     CheckKey,
     CloseLockSession,
@@ -68,6 +69,7 @@ from waypost._protocol.commands import (
     Sweep,
     Transact,
 )
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import ANYONE, Grants, Identity, covers, covers_all
 from waypost._protocol.trust_rules import TrustRule
@@ -87,6 +89,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     SetHealth: (SetHealth("orders", "o-1", "draining"), {"register orders", "operate orders"}),
     Override: (Override("orders", "o-1", OperatorValues(0)), {"register orders", "operate orders"}),
     SetRouting: (SetRouting("orders", None), {"operate orders"}),
+    Apply: (Apply("git", {"orders": DeclaredService()}, prunes=True), {"operate orders"}),
     PutCheck: (PutCheck("orders", "o-1", "", CHECK), {"register orders", "operate orders"}),
     DropCheck: (DropCheck("orders", "o-1", "", "c"), {"register orders", "operate orders"}),
     ReportCheck: (
