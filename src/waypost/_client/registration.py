@@ -7,7 +7,6 @@
 import asyncio
 import logging
 import secrets
-import socket
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
@@ -22,12 +21,12 @@ from waypost._client.arguments import (
     validate_types,
 )
 from waypost._client.check import Check, checks_for
-from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, RegistrationState
+from waypost._client.desired_state import DesiredInstance, RegistrationState
 from waypost._client.own_host import default_host
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
 from waypost._protocol import wire
-from waypost._protocol.generated_ids import generated_id
+from waypost._protocol.generated_ids import RANDOM_BYTES, generated_id
 from waypost._protocol.mcp_a2a.keys import chunks_in
 from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
@@ -430,11 +429,11 @@ class RegistrationRequest:
             host = default_host(connection, instance.port)
             instance = msgspec.structs.replace(instance, host=host)
         if self._id is None:
-            instance = msgspec.structs.replace(instance, id=made_up_id(instance))
+            made_up = made_up_id(instance.service, instance.port)
+            instance = msgspec.structs.replace(instance, id=made_up)
         return validate_instance(instance)
 
 
-def made_up_id(instance: Instance) -> str:
-    """Generate a unique, readable id from the service, host and port."""
-    host = socket.gethostname() if instance.host == HOST_TO_FIND else instance.host
-    return generated_id(instance.service, host, instance.port, secrets.token_bytes(4))
+def made_up_id(service: str, port: int) -> str:
+    """Generate the default id of an instance."""
+    return generated_id(service, port, secrets.token_bytes(RANDOM_BYTES))

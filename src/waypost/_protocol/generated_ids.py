@@ -1,7 +1,7 @@
 """The default ids of instances, and the name that identifies an instance across restarts.
 
 A default id is random, so that a new process never takes over the registration of an old one that
-is still draining. It ends with the port and eight hexadecimal digits, by which consumers know it.
+is still draining. It ends with the port and ten hexadecimal digits, by which consumers know it.
 """
 
 import re
@@ -9,19 +9,20 @@ from typing import Final
 
 from waypost._protocol.host_port import join_host_port
 from waypost.model import Instance
-from waypost.model._limits import ID_CHARS_MAX
 
-_NOT_OF_AN_ID: Final = re.compile(r"[^A-Za-z0-9._:@-]+")
+_NAME_CHARS_MAX: Final = 12
+"""The length of the service's name in an id. An id then fits on one line, even on a phone."""
+RANDOM_BYTES: Final = 5
+"""A new id collides with one of 10,000 others on the same port about once in 100 million starts."""
+_WORD: Final = re.compile(r"[A-Za-z0-9]+")
 # ``waypost sync`` appends "@" and the name of the source to the id of a copy.
-_GENERATED: Final = re.compile(r"-(\d+)-[0-9a-f]{8}(?:@|$)")
+_GENERATED: Final = re.compile(r"-(\d+)-[0-9a-f]{10}(?:@|$)")
 
 
-def generated_id(service: str, host: str, port: int, random: bytes) -> str:
-    """Return a unique, readable id. ``random`` must be four random bytes."""
-    suffix = f"-{port}-{random.hex()}"
-    # An id must start with a letter or a digit.
-    name = _NOT_OF_AN_ID.sub("-", f"{service}-{host}").lstrip("._:@-") or "0"
-    return name[: ID_CHARS_MAX - len(suffix)] + suffix
+def generated_id(service: str, port: int, random: bytes) -> str:
+    """Return a short, unique id, such as ``orders-8080-5f0c31a9d2``, from ``RANDOM_BYTES``."""
+    name = "-".join(_WORD.findall(service.rpartition("/")[2]))[:_NAME_CHARS_MAX].rstrip("-")
+    return f"{name or 'instance'}-{port}-{random.hex()}"
 
 
 def lasting_name(instance: Instance) -> str:

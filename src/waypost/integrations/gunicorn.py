@@ -12,7 +12,6 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, Unpack
 
-from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.os_threads import refuse_eventlet
 from waypost._client.registration import made_up_id
 from waypost.errors import Invalid
@@ -26,7 +25,6 @@ from waypost.integrations._inbound.server_registration import (
 )
 from waypost.integrations._inbound.stop_signal import StopSignal
 from waypost.integrations._options import HookOptions
-from waypost.model import Instance
 
 __all__ = ["HookOptions", "registered"]
 
@@ -71,9 +69,7 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
                 "Gunicorn is not listening on a TCP port. Pass the port of its proxy with port=.",
                 field="port",
             )
-        registration.details.setdefault(
-            "id", made_up_id(Instance(name, "", found.host or HOST_TO_FIND, port))
-        )
+        registration.details.setdefault("id", made_up_id(name, port))
         workers = GunicornWorkers(server)
         registration.why_unable = workers.why_unable
 

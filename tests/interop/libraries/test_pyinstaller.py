@@ -160,4 +160,4 @@ def test_single_file_from_a_wheel_runs_servers_and_clients(tmp_path: Path) -> No
         "b'blocking'",
         f"200 {waypost.__version__}+g1a2b3c4d",
     ]
-    assert "orders-127.0.0.1" in "".join(output[7:])
+    assert '"orders-' in "".join(output[7:])

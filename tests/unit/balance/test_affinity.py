@@ -67,7 +67,7 @@ def started_at(port: int, instance_id: str = "", service: str = "orders") -> Rec
     """Return the record of a new process, which has a default id unless an id is passed."""
     new = record("")
     instance = replace(new.instance, service=service, port=port)
-    return replace(new, instance=replace(instance, id=instance_id or made_up_id(instance)))
+    return replace(new, instance=replace(instance, id=instance_id or made_up_id(service, port)))
 
 
 def ports_of_keys(consumer: Consumer) -> list[int]:

@@ -38,7 +38,7 @@ async def test_registration_lasts_for_its_with_block(address: str) -> None:
             result = await registry.resolve("r1")
             assert result.instances == (registration.instance,)
             assert registration.instance.host == "127.0.0.1"
-            assert registration.instance.id.startswith("r1-127.0.0.1-8080-")
+            assert registration.instance.id.startswith("r1-8080-")
             assert registration.instance.incarnation > 0
             assert registration.state == "registered"
             assert result.source == "leader"
