@@ -197,7 +197,7 @@ class Registry:
             grace: How long the instance stays registered after the connection breaks, in seconds.
                 All instances of a client share the shortest ``ttl`` and ``grace``.
             health: The initial health state.
-            checks: Health checks for the registry to run. The instance is critical until all of
+            checks: Health checks for the registry to run. The instance gets no calls until all of
                 them pass. They replace any existing checks of the instance, and None leaves those
                 checks unchanged.
             wait: How long to wait for an unreachable registry before raising, in seconds. If None,

@@ -251,14 +251,25 @@ SEVERITIES: Final[dict[Health, int]] = {
 
 
 def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Health, str]:
-    """Return the worst of an instance's declared health and its check results, with the reason."""
+    """Return the worst of an instance's declared health and its check results, with the reason.
+
+    An instance that waits for the first probe of a check is starting, because nothing has failed.
+    """
     health = declared
     for state in checks:
-        if SEVERITIES[state.status] > SEVERITIES[health]:
-            health = state.status
+        found: Health = "starting" if _awaits_first_probe(state) else state.status
+        if SEVERITIES[found] > SEVERITIES[health]:
+            health = found
             of_node = f" of node {state.node!r}" if state.node else ""
-            why = f"check {state.check.id!r}{of_node} is {state.status}{_why_unlisted(state)}"
+            result = "has not run yet" if found == "starting" else f"is {found}"
+            why = f"check {state.check.id!r}{of_node} {result}{_why_unlisted(state)}"
     return health, why
+
+
+def _awaits_first_probe(state: CheckState) -> bool:
+    # A new check is critical, as in Consul, and every probe has an output.
+    is_probed = state.check.kind in (*DIALLED_KINDS, "script")
+    return is_probed and state.status == "critical" and not state.output and not state.node
 
 
 def by_agent(name: NodeName, origin: str) -> str:

@@ -94,7 +94,7 @@ async def test_invalid_check_is_rejected_before_any_request(
         assert refused.value.field == field
 
 
-async def test_instance_is_critical_until_its_check_passes(address: str) -> None:
+async def test_instance_is_starting_until_its_check_passes(address: str) -> None:
     server = await asyncio.start_server(lambda r, w: w.close(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with waypost.connect(address, cache_dir=None) as registry, server:
@@ -106,7 +106,7 @@ async def test_instance_is_critical_until_its_check_passes(address: str) -> None
                 if change.record.health == "passing":
                     break
             assert received in (
-                [("up", "critical"), ("changed", "passing")],
+                [("up", "starting"), ("changed", "passing")],
                 [("up", "passing")],  # The first probe preceded the watch's snapshot.
             )
         assert (await registry.resolve("c1", health="any")).instances == ()
@@ -119,12 +119,12 @@ def test_update_replaces_or_removes_the_checks(address: str) -> None:
             "c2", port=free_port(), host="127.0.0.1", checks=[dead]
         ) as registration:
             (record,) = registry.resolve("c2", health="any").records
-            assert (record.health, record.why) == ("critical", "check 'tcp' is critical")
+            assert record.why.startswith("check 'tcp' ")
             registration.update(weight=3)
             assert registry.resolve("c2").instances == ()
             registration.update(checks=[Check(tcp=True, id="port")])
             (record,) = registry.resolve("c2", health="any").records
-            assert record.why == "check 'port' is critical"
+            assert record.why.startswith("check 'port' ")
 
             registration.update(checks=[])
 

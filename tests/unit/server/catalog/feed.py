@@ -162,7 +162,11 @@ def _check_checks(catalog: Catalog) -> None:
             if own or of_node:
                 concerned.append((name, instance_id))
                 declared = checks.instances[name, instance_id].declared
-                every = [declared, *(state.status for state in (*own, *of_node))]
+                every = [declared, *(state.status for state in of_node)]
+                for state in own:
+                    has_result = state.output or state.check.kind in ("ttl", "manual", "alias")
+                    is_new = state.status == "critical" and not has_result
+                    every.append("starting" if is_new else state.status)
                 assert record.health == max(every, key=SEVERITIES.__getitem__)
     assert sorted(checks.instances) == sorted(concerned)
     indexed = {(*place, key) for place, keys in checks._owners.items() for key in keys}

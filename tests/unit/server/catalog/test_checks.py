@@ -63,10 +63,10 @@ def feed() -> Feed:
 # The checks of an instance
 
 
-def test_new_check_is_critical_until_reported(feed: Feed) -> None:
+def test_instance_is_starting_until_its_new_check_has_a_result(feed: Feed) -> None:
     feed.one(put())
 
-    assert change_summary(feed) == [("changed", "critical", "check 'http' is critical")]
+    assert change_summary(feed) == [("changed", "starting", "check 'http' has not run yet")]
     (state,) = checks_of(feed)
     assert state == CheckState("orders", "i-1", "", CHECK, "critical", "", 1_000, 2)
 
@@ -152,7 +152,7 @@ def test_draining_instance_ignores_check_results(feed: Feed) -> None:
     feed.one(put(status="passing"))
     feed.one(SetHealth("orders", "i-1", "draining", "drain requested"))
 
-    feed.one(report("critical"))
+    feed.one(report("critical", "503"))
     feed.one(Register(instance()))
 
     assert feed.record().health == "draining"
@@ -218,7 +218,7 @@ def test_suspect_flag_is_independent_of_checks() -> None:
 
     feed.one(Suspect("s-1", attachment))
     assert (feed.record().suspect, feed.record().why) == (True, "connection lost")
-    feed.one(report("critical"))
+    feed.one(report("critical", "503"))
     assert (feed.record().suspect, feed.record().why) == (True, "check 'http' is critical")
     feed.one(report("passing"))
     assert (feed.record().suspect, feed.record().why) == (True, "connection lost")

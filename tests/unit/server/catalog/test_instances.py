@@ -50,7 +50,7 @@ def feed() -> Feed:
 def test_instance_is_not_passing_until_all_its_checks_pass(feed: Feed) -> None:
     feed.one(checked(TCP, HTTP))
 
-    assert change_summary(feed) == [("up", "critical", "check 'http' is critical")]
+    assert change_summary(feed) == [("up", "starting", "check 'http' has not run yet")]
     assert checks_of(feed) == [("http", "critical", ""), ("tcp", "critical", "")]
     feed.one(report("passing"))
     assert not is_pickable(feed.record())
@@ -84,7 +84,7 @@ def test_check_with_the_same_target_keeps_its_result(feed: Feed) -> None:
     assert feed.catalog.checks.own(("orders", "i-1"))[0].check == often
 
     feed.one(checked(Check("http", kind="http", target="http://10.0.0.1:9090/"), TCP))
-    assert change_summary(feed) == [("changed", "critical", "check 'http' is critical")]
+    assert change_summary(feed) == [("changed", "starting", "check 'http' has not run yet")]
     assert checks_of(feed)[0] == ("http", "critical", "")
 
 

@@ -242,7 +242,7 @@ async def test_registration_with_checks_is_atomic(native: NativeHarness) -> None
     (incarnation,) = (await peer.write(RegisterChecked(Reg(ORDERS), (check,)))).outcomes
 
     assert incarnation == native.record("orders", "o-1").instance.incarnation
-    assert native.record("orders", "o-1").why == "check 'tcp' is critical"
+    assert native.record("orders", "o-1").why.startswith("check 'tcp' ")
     frame_id = peer.request(wire.CHECKS, "orders")
     checked = wire.decode_checked(await peer.receive(wire.CHECKED, frame_id))
     retained = msgspec.structs.replace(check, registered_from="127.0.0.1")

@@ -268,7 +268,7 @@ async def test_takeover_from_another_address_drops_the_old_checks(
     await new.attach("newer")
     check = Check("page", kind="http", target="http://10.0.0.1:8080/")
     await old.write(RegisterChecked(Register(ORDERS, "older"), (check,)))
-    assert native.record("orders", "o-1").health == "critical"
+    assert native.record("orders", "o-1").health != "passing"
 
     await new.write(Register(Instance("orders", "o-1", "10.0.0.1", 8081), "newer"))
 

@@ -52,8 +52,8 @@ async def test_check_is_put_read_listed_reported_and_deleted(rest: RestHarness) 
     }
     (instance,) = (await rest.get(path_of("web") + "?health=any"))["instances"]
     assert (instance["health"], instance["why"], instance["node"]) == (
-        "critical",
-        "check 'page' is critical",
+        "starting",
+        "check 'page' has not run yet",
         "m-1",
     )
     await rest.post(f"{WEB_1}/checks/page/report", {"status": "passing", "output": "fine"}, 200)

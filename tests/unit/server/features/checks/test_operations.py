@@ -28,7 +28,7 @@ async def test_check_can_be_added_reported_and_dropped(server: LocalServer) -> N
         == registry.unfiltered.catalog.checks.revision
         == put
     )
-    assert registry.unfiltered.record("orders", "o-1").health == "critical"
+    assert registry.unfiltered.record("orders", "o-1").health != "passing"
     await server.features.checks.report("orders", "o-1", "http", "passing", "200 OK")
 
     (state,) = registry.unfiltered.catalog.checks.own(("orders", "o-1"))

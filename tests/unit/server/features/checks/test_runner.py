@@ -175,7 +175,7 @@ async def test_pending_results_of_one_tenant_leave_room(harness: RunnerHarness) 
 
     await harness.wait_for_health("passing", "web")
     await harness._targets[0].wait_for_requests(2)
-    assert harness.record("evil").health == "critical"
+    assert harness.record("evil").health == "starting"
     for end in ends:
         end()
     await harness.wait_for_health("passing", "evil")
