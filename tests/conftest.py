@@ -48,6 +48,7 @@ for _name in [name for name in os.environ if name.lower().endswith("_proxy")]:
     del os.environ[_name]
 # The developer's terminal may still point at a registry, such as the tutorial's.
 os.environ.pop("WAYPOST", None)
+os.environ.pop("WAYPOST_NAMESPACE", None)
 
 
 @pytest.fixture(autouse=True)  # Any test can then parametrize it without requesting it.

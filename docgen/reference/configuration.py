@@ -10,6 +10,7 @@ from waypost._cli.rollout import CHECK_VARIABLE, NOTIFY_VARIABLE
 from waypost._cli.serve.config import FILE
 from waypost._client.connect import ADDRESS_VARIABLE, TRAFFIC_VARIABLE
 from waypost._client.core import ZONE_VARIABLE
+from waypost._client.namespace import NAMESPACE_VARIABLE
 from waypost._protocol.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
 from waypost.integrations._inbound.server_registration import HOST_VARIABLE
 
@@ -17,6 +18,10 @@ VARIABLES = {
     ADDRESS_VARIABLE: (
         code(ADDRESS_DEFAULT),
         "The [connection string](#connection-string) for clients, commands and agents.",
+    ),
+    NAMESPACE_VARIABLE: (
+        "That of the connection string or the identity",
+        "The [default namespace](../how-to/environments.md) for service names. `/` selects none.",
     ),
     HOST_VARIABLE: (
         "Detected",
@@ -49,6 +54,8 @@ CONNECTION_STRINGS = {
     "waypost://[2001:db8::1]:8300": "An IPv6 address, with the optional scheme.",
     "TOKEN@10.0.0.1:8300#FINGERPRINT": "A secured registry, as printed by `waypost allow`. The "
     "client uses TLS, and sends the token only to nodes that match the fingerprint.",
+    "TOKEN@10.0.0.1:8300/staging#FINGERPRINT": "The same with a "
+    "[default namespace](../how-to/environments.md), so that `orders` means `staging/orders`.",
     "jwt:/run/token@10.0.0.1:8300#FINGERPRINT": "A [login](../how-to/login.md) with the JWT in "
     "the file.",
     "@/run/secrets/waypost": "A file that contains a connection string. The client reads it "

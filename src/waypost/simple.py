@@ -44,6 +44,7 @@ from waypost._client.blocking import (
 from waypost._client.check import Check
 from waypost._client.connect import connect
 from waypost._client.extras import require_server
+from waypost._client.namespace import verbatim
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
@@ -748,7 +749,7 @@ class ServiceConsumer:
             return self._http.client_for_other_hosts().request(method, url, **options)
         if choice.service.is_released:  # Failing over requires the current providers.
             with suppress(WaypostError):
-                service = self._service(choice.registry, choice.service.name)
+                service = self._service(choice.registry, verbatim(choice.service.name))
                 choice = choice._replace(service=service)
         return _ProviderCall(self._router, self._http, choice, method.upper(), url, options).run()
 

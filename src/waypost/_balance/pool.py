@@ -90,7 +90,7 @@ class ServicePool:
         """Create an empty pool. ``waypost.balance.Pool`` describes the arguments."""
         validate_policy(policy)
         self._random = random
-        self._service = service
+        self.service = service
         self._policy: PolicyName | PolicyFunction = policy
         self._panics = panic
         self._clock = clock
@@ -147,7 +147,7 @@ class ServicePool:
             for endpoint in set(self.endpoints) - before:
                 endpoint.joined_ns = max(now_ns, endpoint.returns_ns)
         if not self.endpoints:
-            self._why_none = why_none(self._service, records, excluded)
+            self._why_none = why_none(self.service, records, excluded)
         self._routing.replace(self.endpoints, expected, rule, can_report=can_report)
         self._share_out(now_ns)
 
@@ -231,7 +231,7 @@ class ServicePool:
                     return endpoint
         raise NoInstance(
             f"This call has already tried all {len(self.serving)} available instances "
-            f"of {self._service}. Report the last failure, or try again later."
+            f"of {self.service}. Report the last failure, or try again later."
         )
 
     def _digest(self, key: AffinityKey | None) -> bytes | None:

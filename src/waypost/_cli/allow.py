@@ -406,8 +406,5 @@ def _print_state(state: AccessState) -> None:
 
 
 def _row(view: IdentityView) -> list[str]:
-    minutes = view.ends_in_ms / 60_000
-    ends = f"in {minutes:.0f} min" if minutes < 59.5 else f"in {minutes / 60:.0f} h"
-    if view.ends_in_ms <= 0:
-        ends = "never" if view.ends_in_ms else "expired"
+    ends = output.expiry_text(view.ends_in_ms)
     return [view.name, grants_text(view.grants), str(view.tokens), ends, str(view.instances)]

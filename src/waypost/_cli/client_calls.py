@@ -4,15 +4,15 @@ A failure is reported as one line with the attempted action, the registry addres
 """
 
 import functools
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final, Protocol, TypeVar
 
 import click
 
 import waypost
 from waypost._cli.exits import PIPE_CLOSED, exit_code_of
-from waypost._cli.options import json_option, server_option
+from waypost._cli.options import json_option, namespace_option, server_option
 from waypost._cli.output import is_json_chosen
 from waypost._cli.terminal import visible_json, warn
 from waypost._client.registry import core_of
@@ -28,37 +28,53 @@ from waypost.errors import (
     redacted,
     with_cause,
 )
+from waypost.model import namespace_of
 
 Work = Coroutine[Any, Any, int | None]
+NAMESPACE_SOURCES: Final = {
+    "argument": "--namespace",
+    "variable": "$WAYPOST_NAMESPACE",
+    "connection string": "the connection string",
+    "identity": "the identity",
+}
+"""The phrase for each source of a default namespace."""
+
+
+class _OfService(Protocol):
+    @property
+    def service(self) -> str: ...
+
+
+_Item = TypeVar("_Item", bound=_OfService)
 
 
 def client_command(
-    what: str | Callable[[dict[str, Any]], str],
+    what: str | Callable[[dict[str, Any]], str], *, has_namespace: bool = True
 ) -> Callable[[Callable[..., Work]], Callable[..., int | None]]:
     """Return a decorator that turns a coroutine function into a command callback.
 
     The function receives a connected ``waypost.Registry`` as its first argument. ``what`` describes
     the action for error messages of the form "Cannot <what>". It is a format string that may refer
-    to the command's arguments, as in "resolve {name}", or a function of those arguments.
+    to the command's arguments, as in "resolve {name}", or a function of those arguments. A command
+    that neither names nor lists services omits ``--namespace`` with ``has_namespace=False``.
     """
 
     def decorate(use: Callable[..., Work]) -> Callable[..., int | None]:
-        @server_option
-        @json_option
         @functools.wraps(use)
-        def command(server: str, **arguments: Any) -> int | None:
+        def command(server: str, namespace: str | None = "", **arguments: Any) -> int | None:
             action = what.format(**arguments) if isinstance(what, str) else what(arguments)
-            return run(_connected(server, use, arguments), action, server)
+            return run(_connected(server, namespace, use, arguments), action, server)
 
-        return command
+        with_options = server_option(json_option(command))
+        return namespace_option(with_options) if has_namespace else with_options
 
     return decorate
 
 
 async def _connected(
-    server: str, use: Callable[..., Work], arguments: dict[str, Any]
+    server: str, namespace: str | None, use: Callable[..., Work], arguments: dict[str, Any]
 ) -> int | None:
-    async with waypost.connect(server) as registry:
+    async with waypost.connect(server, namespace=namespace) as registry:
         try:
             return await use(registry, **arguments)
         except (UnknownService, UnknownInstance) as error:
@@ -84,10 +100,31 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
                     "connect to a node at that site."
                 )
     services = {each.shown_service for each in (await registry.services()).services}
-    if service not in services:
-        return did_you_mean(service, services)
+    namespace = core_of(registry).namespace
+    if (full_name := service and namespace.qualify(service)) not in services:
+        hint = did_you_mean(full_name, services)
+        if full_name.endswith(f"/{service}"):
+            source = NAMESPACE_SOURCES[namespace.source]
+            return f" The name means {full_name!r}, because of the namespace from {source}.{hint}"
+        return hint
     instances = (await registry.resolve(service, health="any")).instances
     return did_you_mean(instance_id, [instance.id for instance in instances])
+
+
+def in_namespace(registry: "waypost.Registry", items: Iterable[_Item]) -> list[_Item]:
+    """Return the items of a list that are in the default namespace, or all if there is none."""
+    return [each for each in items if is_listed(registry, each.service)]
+
+
+def is_listed(registry: "waypost.Registry", service: str) -> bool:
+    """Return True if a list shows a service. The client must have connected."""
+    return core_of(registry).namespace.name in ("", namespace_of(service))
+
+
+def namespace_notes(registry: "waypost.Registry") -> list[str]:
+    """Return the note below a list that shows only one namespace."""
+    name = core_of(registry).namespace.name
+    return [f"Only the namespace {name} is shown. Use --namespace / for all."] if name else []
 
 
 def run(work: Work, what: str, server: str) -> int | None:

@@ -47,7 +47,7 @@ async def _leave(server: str, port: int) -> None:
     parsed = parse_connection_string(server)
     token = parsed.token
     if parsed.jwt_file is not None:
-        async with connect(server) as registry:
+        async with connect(server, namespace="") as registry:
             await registry.status()
             token = core_of(registry).channel.identity.login.token
     await asyncio.to_thread(_request_leave, port, token)
@@ -70,7 +70,7 @@ def _request_leave(port: int, token: str) -> None:
 
 @click.command(name="force-leave", short_help="Remove a dead machine from the catalog.")
 @click.argument("machine")
-@client_command("remove the machine {machine}")
+@client_command("remove the machine {machine}", has_namespace=False)
 async def force_leave(registry: "waypost.Registry", machine: str) -> None:
     """Remove a dead machine and its services from the catalog.
 

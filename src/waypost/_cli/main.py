@@ -53,6 +53,7 @@ GROUPS: Final = {
         "export": "waypost._cli.apply.command:export",
     },
     "Control access": {
+        "whoami": "waypost._cli.whoami:whoami",
         "allow": "waypost._cli.allow:allow",
         "rotate": "waypost._cli.allow:rotate",
         "revoke": "waypost._cli.allow:revoke",

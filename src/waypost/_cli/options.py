@@ -97,6 +97,30 @@ def address_option(command: _F) -> _F:
     )(command)
 
 
+def namespace_option(command: _F) -> _F:
+    """Add ``--namespace``. The command receives None if the client should choose the namespace."""
+    return click.option(
+        "--namespace",
+        callback=_validate_namespace,
+        metavar="NAME",
+        help="The namespace for service names that have none, and the only one that lists show. "
+        "'/' selects no namespace, and lists all. [env: WAYPOST_NAMESPACE; default: that of the "
+        "connection string or the identity]",
+    )(command)
+
+
+def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+    from waypost._client.namespace import chosen_namespace
+
+    # An unset shell variable must not select the services outside all namespaces.
+    if text == "":
+        raise click.BadParameter("The namespace is empty. Pass a name, or '/' for no namespace.")
+    try:
+        return None if text is None else chosen_namespace(text)[0]
+    except Invalid as error:
+        raise click.BadParameter(error.message) from None
+
+
 def secret_file_option(command: _F) -> _F:
     """Add the ``--secret-file`` option to a command."""
     return click.option(

@@ -188,6 +188,14 @@ def freshness_text(revision: int, age_ms: int, source: str) -> str:
     return f"as of {as_of}, from {source}, revision {revision}"
 
 
+def expiry_text(left_ms: int) -> str:
+    """Describe the time until a token expires. 0 means that it has expired, and -1 never."""
+    if left_ms <= 0:
+        return "never" if left_ms else "expired"
+    minutes = left_ms / 60_000
+    return f"in {minutes:.0f} min" if minutes < 59.5 else f"in {minutes / 60:.0f} h"
+
+
 def count_text(count: int, noun: str, plural: str = "") -> str:
     """Format a count with its noun, such as "1 service" or "2 services"."""
     return f"{count} {noun if count == 1 else plural or noun + 's'}"

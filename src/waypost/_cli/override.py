@@ -3,10 +3,11 @@
 from typing import get_args
 
 import click
+from msgspec.structs import replace
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.instance_state import print_result
 from waypost._cli.options import distinct_keys, pair
 from waypost._cli.terminal import echo, warn
@@ -69,6 +70,8 @@ async def list_overrides(registry: "waypost.Registry", name: str) -> None:
     The list includes overrides whose instance is not registered at the moment.
     """
     listed = await registry.overrides(name)
+    if not name:
+        listed = replace(listed, overrides=in_namespace(registry, listed.overrides))
     if not output.is_for_people():
         output.print_json(listed)
     elif listed.overrides:

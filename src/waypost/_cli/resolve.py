@@ -120,7 +120,9 @@ async def resolve(
         views = [instance_view(record) for record in records]
         found = {"instance": views[0] if views else None} if one else {"instances": views}
         freshness = {"revision": result.revision, "age_ms": age_ms, "source": result.source}
-        output.print_json({"service": name, **freshness, **found})
+        output.print_json(
+            {"service": core_of(registry).namespace.qualify(name), **freshness, **found}
+        )
     if not records:
         await _explain_none(registry, name)
 

@@ -7,10 +7,11 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from msgspec.structs import replace
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.options import Word, duration, with_options
 from waypost._cli.output import styled
 from waypost._cli.terminal import echo, warn
@@ -227,6 +228,7 @@ async def status(registry: "waypost.Registry", name: str, wait: bool) -> int:
 async def list_rollouts(registry: "waypost.Registry") -> None:
     """List the latest rollout of each service, beginning with the active ones."""
     listed = await registry.rollouts()
+    listed = replace(listed, rollouts=in_namespace(registry, listed.rollouts))
     if not output.is_for_people():
         output.print_json(listed)
     elif listed.rollouts:

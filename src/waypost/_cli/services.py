@@ -7,7 +7,7 @@ import msgspec
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command, shown_server
+from waypost._cli.client_calls import client_command, in_namespace, namespace_notes, shown_server
 from waypost._cli.terminal import echo, visible
 from waypost._protocol.wire import SiteStatus
 
@@ -24,6 +24,7 @@ Longer output is truncated in the table, but not in JSON.
 async def services(registry: "waypost.Registry", site: str) -> None:
     """List all services that have instances."""
     listed = await registry.services(site)
+    shown = in_namespace(registry, listed.services)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
     if not output.is_for_people():
@@ -39,12 +40,12 @@ async def services(registry: "waypost.Registry", site: str) -> None:
                         "pickable": each.pickable,
                         "revision": each.revision,
                     }
-                    for each in listed.services
+                    for each in shown
                 ],
             }
         )
-    elif not listed.services:
-        echo(f"No services are registered yet ({note}).")
+    elif not shown:
+        echo(" ".join((f"No services are registered yet ({note}).", *namespace_notes(registry))))
     else:
         rows = [
             (
@@ -53,9 +54,14 @@ async def services(registry: "waypost.Registry", site: str) -> None:
                 str(each.pickable),
                 output.time_text(each.since_ms) if each.since_ms else "-",
             )
-            for each in listed.services
+            for each in shown
         ]
-        output.print_table(("SERVICE", "INSTANCES", "USABLE", "LAST CHANGE"), rows, note)
+        output.print_table(
+            ("SERVICE", "INSTANCES", "USABLE", "LAST CHANGE"),
+            rows,
+            note,
+            *namespace_notes(registry),
+        )
 
 
 @click.command(short_help="List the health checks of a service.")
@@ -109,7 +115,7 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
 
 
 @click.command(short_help="Show the status of a node.")
-@client_command("get the status")
+@client_command("get the status", has_namespace=False)
 async def status(registry: "waypost.Registry") -> int:
     """Show the status of a node, including its leader, catalog size and any problems.
 

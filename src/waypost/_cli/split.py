@@ -10,8 +10,9 @@ import msgspec
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.terminal import echo, warn
+from waypost._client.registry import core_of
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.preference import resolvable, tiers_of
 from waypost._protocol.routing import (
@@ -22,7 +23,7 @@ from waypost._protocol.routing import (
     split_of,
 )
 from waypost.errors import did_you_mean
-from waypost.model import Record, is_pickable, validate_service
+from waypost.model import Record, is_pickable
 
 
 def _share(text: str) -> tuple[str, float]:
@@ -91,6 +92,7 @@ async def list_splits(registry: "waypost.Registry") -> None:
 
 async def _list(registry: "waypost.Registry") -> None:
     listed = await registry.splits()
+    listed = msgspec.structs.replace(listed, splits=in_namespace(registry, listed.splits))
     if not output.is_for_people():
         output.print_json(listed)
     elif listed.splits:
@@ -107,7 +109,7 @@ async def _list(registry: "waypost.Registry") -> None:
 
 async def _show(registry: "waypost.Registry", name: str) -> None:
     splits = (await registry.splits(name)).splits
-    shown = splits[0] if splits else split_of(validate_service(name), None)
+    shown = splits[0] if splits else split_of(await core_of(registry).full_name(name), None)
     records = await _records_of(registry, name)
     healthy = _count_healthy(records)
     if not output.is_for_people():

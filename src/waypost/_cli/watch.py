@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import log_events, log_warnings, run
-from waypost._cli.options import json_option, server_option
+from waypost._cli.client_calls import is_listed, log_events, log_warnings, run
+from waypost._cli.options import json_option, namespace_option, server_option
 from waypost._cli.terminal import warn
 from waypost._client.live_views import LiveView
 from waypost._client.registry import core_of
@@ -28,7 +28,7 @@ from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.preference import WHY_SPARE, Preference
 from waypost._protocol.routing import RoutingRule
-from waypost.model import Change, Record, validate_service
+from waypost.model import Change, Record
 
 DEBOUNCE_S: Final = 0.2
 """The delay between a change and running the ``--exec`` command.
@@ -54,9 +54,10 @@ State = Mapping[tuple[str, str], Record]
     "current instances as JSON on stdin, and the service name in $WAYPOST_SERVICE. With NAME, an "
     "instance that the split keeps from getting calls is critical.",
 )
+@namespace_option
 @server_option
 @json_option
-def watch(name: str | None, command: str | None, server: str) -> int | None:
+def watch(name: str | None, command: str | None, namespace: str | None, server: str) -> int | None:
     """Watch a service, or all services, for changes.
 
     The command prints the current instances of the service NAME, followed by an event (up, changed
@@ -67,11 +68,11 @@ def watch(name: str | None, command: str | None, server: str) -> int | None:
     Exit codes: 130 interrupted, 3 registry unavailable and no cached result.
     """
     log_warnings()
-    work = _watch(server, name or "", command)
+    work = _watch(server, namespace, name or "", command)
     return run(work, f"watch {name!r}" if name else "watch the services", server)
 
 
-async def _watch(server: str, service: str, command: str | None) -> int:
+async def _watch(server: str, namespace: str | None, service: str, command: str | None) -> int:
     unread = _when_unread()
     outputs: list[Output] = []
     hook = Hook(command, service) if command else None
@@ -81,7 +82,7 @@ async def _watch(server: str, service: str, command: str | None) -> int:
         outputs.append(JsonLines(service))
     elif not command:
         outputs.append(ChangeTable())
-    async with waypost.connect(server) as registry:
+    async with waypost.connect(server, namespace=namespace) as registry:
         running = [asyncio.create_task(_follow(registry, service, outputs)), unread]
         if hook is not None:
             running.append(asyncio.create_task(hook.run()))
@@ -96,10 +97,15 @@ async def _watch(server: str, service: str, command: str | None) -> int:
 
 async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence[Output]") -> int:
     """Send the initial state and all later changes to the outputs until the watch ends."""
+
+    def shown(changes: list[Change]) -> list[Change]:
+        return [c for c in changes if service or is_listed(registry, c.record.instance.service)]
+
     async with registry.watch(service or None) as watch:
         await watch.ready()
         log_events()
-        if live_view := core_of(registry).views.find(validate_service(service) if service else ""):
+        core = core_of(registry)
+        if live_view := core.views.find(service and core.namespace.full_name(service)):
             for hook in (each for each in outputs if isinstance(each, Hook)):
                 hook.follow_split(live_view)
         taking = asyncio.ensure_future(watch.take())
@@ -108,16 +114,17 @@ async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence
         await asyncio.sleep(0)
         state: dict[tuple[str, str], Record] = {}
         if taking.done():
-            state = {_key(change.record): change.record for change in taking.result()}
+            state = {_key(change.record): change.record for change in shown(taking.result())}
             taking = asyncio.ensure_future(watch.take())
         for each in outputs:
             each.begin(watch, state)
-        while changes := await taking:
+        while taken := await taking:
+            changes = shown(taken)
             for change in changes:
                 state.pop(_key(change.record), None)
                 if change.kind != "down":
                     state[_key(change.record)] = change.record
-            for each in outputs:
+            for each in outputs if changes else ():
                 each.change(watch, changes, state)
             taking = asyncio.ensure_future(watch.take())
     return exits.OK

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from waypost._client.blocking import BlockingRegistry
 from waypost._client.core import open_core
+from waypost._client.namespace import chosen_namespace
 from waypost._client.options import CONNECT_TIMEOUT_S, TIMEOUT_S, ConnectOptions
 from waypost._client.registry import Registry
 from waypost._client.service_cache import directory_default
@@ -23,6 +24,7 @@ TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
 def connect(
     address: str | None = None,
     *,
+    namespace: str | None = None,
     timeout: float = TIMEOUT_S,
     connect_timeout: float = CONNECT_TIMEOUT_S,
     cache_dir: str | os.PathLike[str] | None = "auto",
@@ -39,6 +41,10 @@ def connect(
             "waypost://host:port,host:port" or "TOKEN@host:port". "@/path" reads the connection
             string from a file, and "static:orders=127.0.0.1:8001" uses fixed instances without a
             registry. Defaults to ``$WAYPOST``, or to 127.0.0.1:8300 if that variable is not set.
+        namespace: The default namespace. With "staging", the name "orders" means "staging/orders",
+            while "prod/orders" and "/orders" name a service in another or in no namespace. ""
+            selects no namespace. Defaults to ``$WAYPOST_NAMESPACE``, then to the namespace in the
+            connection string, and then to that of the token's identity.
         timeout: The time limit for a request, including retries, in seconds.
         connect_timeout: The time limit for connecting to one address, in seconds.
         cache_dir: The directory that stores the last known instances of each service, for use while
@@ -51,9 +57,12 @@ def connect(
         A context manager that opens the client on entry and closes it on exit.
 
     Raises:
-        Invalid: The address is malformed, its file is unreadable, or a timeout is not positive.
+        Invalid: The address or the namespace is malformed, the address's file is unreadable, or a
+            timeout is not positive.
     """
-    return Connector(connect_options(address, timeout, connect_timeout, cache_dir, report_traffic))
+    return Connector(
+        connect_options(address, timeout, connect_timeout, cache_dir, report_traffic, namespace)
+    )
 
 
 def connect_options(
@@ -62,6 +71,7 @@ def connect_options(
     connect_timeout: float = CONNECT_TIMEOUT_S,
     cache_dir: str | os.PathLike[str] | None = "auto",
     report_traffic: bool | None = None,
+    namespace: str | None = None,
 ) -> ConnectOptions:
     """Validate the arguments of ``connect``, and fill in the defaults from the environment."""
     if timeout <= 0 or connect_timeout <= 0:
@@ -71,9 +81,18 @@ def connect_options(
             field="timeout",
         )
     address = address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
+    namespace, source = chosen_namespace(namespace)
     if is_static(address):
-        return ConnectOptions(addresses=(), static=parse_static(address), reports_traffic=False)
+        return ConnectOptions(
+            addresses=(),
+            static=parse_static(address, namespace or ""),
+            reports_traffic=False,
+            namespace=namespace,
+            namespace_source=source,
+        )
     registry = parse_connection_string(address)
+    if namespace is None and registry.namespace:
+        namespace, source = registry.namespace, "connection string"
     _import_early(has_tls=bool(registry.fingerprint))
     if cache_dir == "auto":
         directory = directory_default()
@@ -89,6 +108,8 @@ def connect_options(
         connect_timeout_s=connect_timeout,
         cache_dir=directory,
         reports_traffic=report_traffic,
+        namespace=namespace,
+        namespace_source=source,
     )
 
 

@@ -138,6 +138,8 @@ class Connection(asyncio.Protocol):
     def __init__(self, address: Address, origin: ClientOrigin) -> None:
         loop = asyncio.get_running_loop()
         self.address = address
+        self.registry = origin.registry
+        """The connection string as it was when this connection was opened."""
         self.welcome: wire.Welcome
         self.on_event: FrameHandler = _ignore
         self.on_written: OnWritten = _nobodys
@@ -492,6 +494,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     token, fingerprint = ("", "") if registry is None else (registry.token, registry.fingerprint)
     jwt_file = None if registry is None else registry.jwt_file
     connection = Connection(address, origin)
+    connection.registry = registry
     tls_began = asyncio.Event()
     if fingerprint:
         timeout_s *= TLS_TIMEOUT_FACTOR

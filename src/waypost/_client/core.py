@@ -2,6 +2,9 @@
 
 ``Registry`` and ``BlockingRegistry`` are the public interfaces to a ``ClientCore``. The
 integrations and the command line also use it directly.
+
+The methods of ``ClientCore`` take the names of services as a program writes them, and add the
+default namespace. Pass a name that is already complete through ``namespace.verbatim``.
 """
 
 import asyncio
@@ -12,6 +15,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from waypost._balance import PolicyFunction, PolicyName
 from waypost._balance.policy_names import validate_policy
 from waypost._client.arguments import query_of
@@ -20,6 +25,7 @@ from waypost._client.connection import Connection
 from waypost._client.desired_state import error_of
 from waypost._client.live_views import ChangeQueue, LiveViews
 from waypost._client.loop_watchdog import LoopWatchdog
+from waypost._client.namespace import DefaultNamespace
 from waypost._client.options import ConnectOptions
 from waypost._client.pauses import PauseDetector
 from waypost._client.registration import Registration
@@ -75,10 +81,15 @@ class ClientCore:
         name = ",".join(sorted(map(str, options.addresses)))
         self.cache = ServiceCache(options.cache_dir, name)
         self.cache.preload(options.static or ())
+        self.namespace = DefaultNamespace(
+            options.namespace, options.namespace_source, options.registry, self.cache.names
+        )
+        if options.static is not None:
+            self.namespace.without_registry()
         self.channel = Channel(options)
         self.requests = RequestSender(self.channel, options.timeout_s)
         self.writes = WriteSender(self.channel)
-        self.views = LiveViews(self.channel, self.cache)
+        self.views = LiveViews(self.channel, self.cache, self.namespace)
         self.pauses = PauseDetector(self.channel, self.views, options.timeout_s)
         self.session = ClientSession(
             self.channel,
@@ -90,7 +101,7 @@ class ClientCore:
         )
         self.traffic: TrafficReporter | None = None
         if options.reports_traffic:
-            self.traffic = TrafficReporter(self.channel, self._client_loop)
+            self.traffic = TrafficReporter(self.channel, self._client_loop, self.namespace)
             self.pauses.on_pause = self.traffic.start_over
         self._closing: asyncio.Task[None] | None = None
         self._watchdog: LoopWatchdog | None = None
@@ -108,6 +119,23 @@ class ClientCore:
         """Whether ``close`` has been called."""
         return self._closing is not None
 
+    @on_client_loop
+    async def full_name(self, name: str) -> ServiceName:
+        """Return the full name of a service, after waiting for the registry if that is necessary.
+
+        Raises:
+            Invalid: The name is malformed.
+            Unavailable: The name depends on the registry, which has never been reached.
+        """
+        validate_service(name)
+        if not self.namespace.is_certain(name):
+            try:
+                async with asyncio.timeout(self.timeout_s):
+                    await self.channel.connected()
+            except TimeoutError:
+                raise self.channel.unavailable() from None
+        return self.namespace.full_name(name)
+
     def service(
         self,
         name: ServiceName,
@@ -122,11 +150,11 @@ class ClientCore:
     ) -> LiveService:
         """Return the ``LiveService`` for these arguments, creating and caching it on first use."""
         validate_policy(policy)
-        name = validate_service(name)
+        validate_service(name)
         query = query_of("any", tags, zone, version, meta)
         near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
         key = (
-            name,
+            name.lower(),
             policy,
             query.tags,
             zone,
@@ -173,23 +201,27 @@ class ClientCore:
 
     def watch(self, name: ServiceName | None) -> ChangeQueue:
         """Start queueing the changes of a service, or of all services if ``name`` is None."""
-        service = "" if name is None else validate_service(name)
+        if name is not None:
+            validate_service(name)
         return self._client_loop.call(
-            lambda: ChangeQueue(self.views.follow(service), self._client_loop, self.timeout_s)
+            lambda: ChangeQueue(self.views.follow(name or ""), self._client_loop, self.timeout_s)
         )
 
     @on_client_loop
     async def expired(self, name: ServiceName) -> list[Instance]:
         """Return the expired instances of a service that consumers may call as a last resort."""
+        request = wire.Expired(await self.full_name(name))
         try:
-            body = await self.requests.send(wire.EXPIRED, lambda: wire.Expired(name))
+            body = await self.requests.send(wire.EXPIRED, lambda: request)
         except Denied:
             return []
         return [record.instance for record in wire.decode_resolved(body).records]
 
     def is_only_cached(self, name: ServiceName) -> bool:
         """Return True if the client has never reached the registry, but has cached a service."""
-        recalled = None if self.channel.has_connected else self.cache.recall(validate_service(name))
+        if self.channel.has_connected:
+            return False
+        recalled = self.cache.recall(self.namespace.full_name(name))
         return recalled is not None and bool(recalled[0].records)
 
     @on_client_loop
@@ -208,6 +240,7 @@ class ClientCore:
     async def write(self, command: ServiceCommand) -> None:
         """Apply a command to a service, or to an instance that another client registered."""
         self.requests.check_open()
+        command = replace(command, service=await self.full_name(command.service))
         written = await self.writes.write(command, self.timeout_s)
         if isinstance(written.outcome, Refused):
             raise error_of(written.outcome)
@@ -219,11 +252,17 @@ class ClientCore:
 
         See ``design/protocol.md`` for the format.
         """
-        return wire.decode_bytes(await self.requests.send(wire.INSPECT, lambda: request))
+        if request.service:
+            request = replace(request, service=await self.full_name(request.service))
+        body = await self.requests.send(
+            wire.INSPECT, lambda: replace(request, namespace=self.namespace.name)
+        )
+        return wire.decode_bytes(body)
 
     @on_client_loop
     async def rollout(self, request: RolloutRequest) -> RolloutStatus:
         """Control a service's rollout, and return its status."""
+        request = replace(request, service=await self.full_name(request.service))
         return wire.decode_rollout_status(await self.requests.send(wire.ROLLOUT, lambda: request))
 
     @on_client_loop
@@ -232,7 +271,10 @@ class ClientCore:
         try:
             async with asyncio.timeout(timeout_s):
                 connection = await self.channel.connected(insist=True)
-                return decode_receipt(await connection.request(wire.ATTEMPTS, wire.encode(report)))
+                qualify = self.namespace.qualify
+                attempts = [replace(a, service=qualify(a.service)) for a in report.attempts]
+                body = wire.encode(replace(report, attempts=attempts))
+                return decode_receipt(await connection.request(wire.ATTEMPTS, body))
         except TimeoutError:
             if self.channel.connection is None:
                 raise self.channel.unavailable() from None
@@ -305,10 +347,20 @@ class ClientCore:
     def connected(self, connection: Connection) -> None:
         """Restore the session, registrations and watches on a new connection."""
         self.site_names = connection.welcome.sites
+        self._learn_namespace(connection)
         connection.on_data = self.pauses.note_running
         self.writes.connected(connection)
         self.session.connected(connection)
         self.views.connected(connection)
+
+    def _learn_namespace(self, connection: Connection) -> None:
+        was_final, assumed = self.namespace.is_final, self.namespace.name
+        self.namespace.connected(connection.registry, connection.welcome)
+        if not was_final:
+            self.session.desired_state.qualify_again(self.namespace.qualify)
+            self.views.qualify_again()
+            if self.traffic is not None and assumed != self.namespace.name:
+                self.traffic.discard()
 
     def disconnected(self) -> None:
         """Notify the components that the connection was lost."""

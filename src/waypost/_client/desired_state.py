@@ -38,7 +38,7 @@ from waypost.errors import (
     UnknownSession,
     WaypostError,
 )
-from waypost.model import Health, Instance, Revision, ServiceName, SessionId
+from waypost.model import Health, Instance, Revision, ServiceName, SessionId, validate_instance
 
 RegistrationState = Literal["pending", "registered", "leaving", "left", "superseded", "refused"]
 """The state of a registration. See ``Registration.state``."""
@@ -68,6 +68,7 @@ class DesiredInstance:
         "missed_at",
         "newer",
         "session",
+        "short_name",
         "state",
         "under_way",
         "version",
@@ -87,6 +88,8 @@ class DesiredInstance:
 
         Its incarnation number is 0 until the registry assigns a number.
         """
+        self.short_name = ""
+        """The service's name in the program, if the first connection may change its full name."""
         self.session = session
         self.health: Health = health
         self.checks = checks
@@ -200,6 +203,18 @@ class DesiredState:
             if desired.instance.host == HOST_TO_FIND:
                 host = host_for(desired.instance.port)
                 desired.instance = msgspec.structs.replace(desired.instance, host=host)
+
+    def qualify_again(self, qualify: Callable[[str], str]) -> None:
+        """Correct the services of the instances, none of which may have been sent yet."""
+        instances, self._instances = self._instances.values(), {}
+        for desired in instances:
+            try:
+                if desired.short_name:
+                    desired.instance = renamed(desired.instance, qualify(desired.short_name))
+                self.add(desired)
+            except Invalid as error:
+                desired.error = error
+                self._end(desired, "refused")
 
     def assume(self, desired: DesiredInstance, health: Health, why: str) -> None:
         """Record a health state locally, without scheduling a command.
@@ -341,6 +356,11 @@ class DesiredState:
         desired.state = state
         if self._instances.get(desired.key) is desired:
             del self._instances[desired.key]
+
+
+def renamed(instance: Instance, service: str) -> Instance:
+    """Return an instance of another service, or raise ``Invalid`` if the name is malformed."""
+    return validate_instance(msgspec.structs.replace(instance, service=service, name=""))
 
 
 def error_of(refused: Refused) -> WaypostError:

@@ -122,7 +122,7 @@ class LastResort:
         connection: Callable[[], Connection | None],
         on_change: Callable[[], None],
     ) -> None:
-        self._service, self._view = service, view
+        self.service, self._view = service, view
         self._connection, self._on_change = connection, on_change
         self._needs: WeakKeyDictionary[object, _Need] = WeakKeyDictionary()
         self._removed: dict[InstanceId, Record] = {}
@@ -309,7 +309,7 @@ class LastResort:
                 self.forget_revision()
             lost = self._lost
             request = wire.Expired(
-                self._service,
+                self.service,
                 list(islice(self.usable, wire.EXPIRED_MAX)),
                 list(map(_stripped, lost.values())),
                 self._lost_since,
@@ -383,7 +383,7 @@ class LastResort:
             log.warning(
                 "Service %s lacks healthy instances. Calling %d expired instances that still "
                 "respond.",
-                self._service,
+                self.service,
                 len(usable),
             )
 

@@ -29,6 +29,7 @@ from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
 from waypost._client.last_resort import CACHED_LOAD_WAIT_S, LOAD_WAIT_S, LastResort
+from waypost._client.namespace import DefaultNamespace
 from waypost._client.node_progress import POLL, NodeProgress
 from waypost._client.service_cache import (
     CachedService,
@@ -97,6 +98,10 @@ class LiveView:
 
     def __init__(self, service: ServiceName, views: "LiveViews") -> None:
         self.service = service
+        self.key = service
+        """The key under which ``LiveViews`` stores this view."""
+        self.short_name = ""
+        """The name in the program, while the first connection may still change ``service``."""
         self.view = View()
         self.rule: RoutingRule | None = None
         """The service's routing rule. It changes together with the instances in ``view``."""
@@ -259,6 +264,17 @@ class LiveView:
             self._notify(self.view.load(known.cluster, records, source))
             self.last_resort.recall(known.last_resort())
 
+    def rename(self, service: ServiceName) -> None:
+        """Follow another service, and drop the cached instances. The watch must not have begun."""
+        self.service = self.last_resort.service = service
+        if self.is_known:
+            removals = self.view.retain([])
+            self.view.cluster, self.view.source, self._cached_revision = "", None, 0
+            self.rule, self.lanes = None, ()
+            self._notify(removals)
+            self.last_resort.stop()
+            self.settle(at_any_cost=True)
+
     # Connection events
 
     def begin(self) -> None:
@@ -282,7 +298,7 @@ class LiveView:
             self.service,
             since,
             weights=True,
-            consumer=own_name(),
+            consumer=own_name(self._views.namespace.name),
             holds_other_sites=ages_ms is not None,
             site_ages_ms=ages_ms,
             since_age_ms=max(1, time.time_ns() // 1_000_000 - self._as_of_ms) if since else 0,
@@ -535,8 +551,9 @@ class LiveView:
 class LiveViews:
     """All live views of one client."""
 
-    def __init__(self, channel: Channel, cache: ServiceCache) -> None:
+    def __init__(self, channel: Channel, cache: ServiceCache, namespace: DefaultNamespace) -> None:
         self.channel = channel
+        self.namespace = namespace
         self.cache = cache
         self.connection: Connection | None = None
         self.node: NodeProgress | None = None
@@ -560,14 +577,34 @@ class LiveViews:
         for live_view in list(self.by_id.values()):
             await live_view.loaded()
 
-    def follow(self, service: ServiceName) -> LiveView:
-        """Return the view of a service, and start watching the service if necessary."""
-        live_view = self._by_service.get(service)
+    def follow(self, name: str) -> LiveView:
+        """Return the view for a name in the program, and start watching it if necessary.
+
+        An empty name stands for all services.
+        """
+        key = service = name and self.namespace.full_name(name)
+        short_name = "" if not name or self.namespace.is_certain(name) else name.lower()
+        live_view = self._by_service.get(key)
+        if live_view is not None and live_view.short_name != short_name:
+            # The two names may turn out to be different services. No service has such a key.
+            live_view = self._by_service.get(key := f"{service}\n{short_name}")
         if live_view is None:
-            live_view = self._by_service[service] = LiveView(service, self)
+            live_view = self._by_service[key] = LiveView(service, self)
+            live_view.key, live_view.short_name = key, short_name
             live_view.begin()
             self._poll_if_stale()
         return live_view
+
+    def qualify_again(self) -> None:
+        """Correct the names of the views, now that the default namespace is final."""
+        views, self._by_service = self._by_service.values(), {}
+        for number, live_view in enumerate(views):
+            name, live_view.short_name = live_view.short_name, ""
+            service = self.namespace.full_name(name) if name else live_view.service
+            live_view.key = f"{service}\n{number}" if service in self._by_service else service
+            self._by_service[live_view.key] = live_view
+            if service != live_view.service:
+                live_view.rename(service)
 
     def find(self, service: ServiceName) -> LiveView | None:
         """Return the view of a service, or None if there is no loaded view."""
@@ -576,7 +613,7 @@ class LiveViews:
 
     def forget(self, live_view: LiveView) -> None:
         """Remove a view that has no subscribers left."""
-        del self._by_service[live_view.service]
+        del self._by_service[live_view.key]
         live_view.end()
 
     def forget_unused(self) -> None:

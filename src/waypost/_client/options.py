@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.namespace import NamespaceSource
 from waypost._protocol.addresses import Address
 from waypost._protocol.connection_string import ConnectionString
 from waypost.model import Instance
@@ -34,3 +35,6 @@ class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A fixed list of instances, for a client that runs without a registry."""
     reports_traffic: bool = True
     """Whether the client reports the counts and latencies of its calls."""
+    namespace: str | None = ""
+    """The default namespace, "" for none, or None to use the namespace of the identity."""
+    namespace_source: NamespaceSource = "argument"

@@ -21,7 +21,7 @@ from waypost._client.arguments import (
     validate_types,
 )
 from waypost._client.check import Check, checks_for
-from waypost._client.desired_state import DesiredInstance, RegistrationState
+from waypost._client.desired_state import DesiredInstance, RegistrationState, renamed
 from waypost._client.own_host import default_host
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
@@ -306,6 +306,8 @@ class RegistrationRequest:
                 "reachable address, or omit the host.",
                 field="host",
             )
+        self._name = instance.service
+        """The service's name in the program, without the default namespace."""
         instance = validate_instance(instance)
         self._client_loop = session.client_loop
         self._checks = validate_checks(checks)
@@ -383,6 +385,7 @@ class RegistrationRequest:
             checks=self._checks,
         )
         desired.is_denial_final = self._wait_s is not None
+        desired.short_name = "" if session.namespace.is_certain(self._name) else self._name
         try:
             if is_reached:
                 await session.settle(desired)
@@ -419,11 +422,11 @@ class RegistrationRequest:
         return True
 
     def _completed(self) -> Instance:
-        """Return the instance with defaults filled in for a missing id or host.
+        """Return the instance with its full service name, and with a default id and host.
 
         The default host is available only while the client is connected.
         """
-        instance = self._instance
+        instance = renamed(self._instance, self._session.namespace.qualify(self._name))
         connection = self._session.channel.connection
         if self._host is None and connection is not None:
             host = default_host(connection, instance.port)

@@ -133,6 +133,10 @@ class Registry:
 
     Create it with ``async with waypost.connect() as registry``. The client connects in the
     background. After a reconnect, it restores its registrations and watches automatically.
+
+    A service name without a namespace refers to the client's default namespace (see
+    ``waypost.connect``). Results have full names, and the lists of all services include every
+    namespace that the token may resolve.
     """
 
     def __init__(self, core: ClientCore) -> None:
@@ -141,6 +145,7 @@ class Registry:
         self._timeout_s = core.timeout_s
         self._cache = core.cache
         self._channel = core.channel
+        self._namespace = core.namespace
         self._requests = core.requests
         self._views = core.views
         self._session = core.session
@@ -267,12 +272,11 @@ class Registry:
             Unavailable: The registry did not respond in time. After ``TimedOut``, the instance may
                 still be removed.
         """
-        service = validate_service(service)
         validate_instance_id(id)
-        desired = self._session.desired_state.find(service, id)
+        desired = self._session.desired_state.find(self._namespace.full_name(service), id)
         if desired is not None:
             await Registration(self._session, desired).deregister()
-            await self._session.show(service)
+            await self._session.show(desired.instance.service)
         else:
             await self._core.write(Deregister(service, id))
 
@@ -299,9 +303,8 @@ class Registry:
             Denied: The token may not drain this instance.
             Unavailable: The registry did not respond in time.
         """
-        service = validate_service(service)
         validate_instance_id(id)
-        return await self._session.drain(service, id, deadline)
+        return await self._session.drain(await self._core.full_name(service), id, deadline)
 
     @on_client_loop
     async def undrain(self, service: ServiceName, id: str) -> None:
@@ -326,7 +329,7 @@ class Registry:
         if found[0].health != "draining":
             return
         refuse_undrain_in_maintenance(found[0])
-        desired = self._session.desired_state.find(service, id)
+        desired = self._session.desired_state.find(found[0].instance.service, id)
         if desired is not None:
             await Registration(self._session, desired).set_health("passing")
         else:
@@ -368,7 +371,7 @@ class Registry:
         values = OperatorValues(
             None if weight is None else float(weight), enabled, validate_meta(meta), why
         )
-        await self._core.write(Override(validate_service(service), id, values))
+        await self._core.write(Override(service, id, values))
 
     @on_client_loop
     async def remove_override(self, service: ServiceName, id: str, *fields: OverrideField) -> None:
@@ -390,7 +393,7 @@ class Registry:
         for field in fields:
             validate_choice("fields", field, get_args(OverrideField))
         reset = fields or get_args(OverrideField)
-        await self._core.write(Override(validate_service(service), id, OperatorValues(), reset))
+        await self._core.write(Override(service, id, OperatorValues(), reset))
 
     @on_client_loop
     async def overrides(self, service: ServiceName = "") -> OverrideList:
@@ -407,7 +410,7 @@ class Registry:
             Denied: The token may not resolve this service.
             Unavailable: The registry did not respond in time.
         """
-        request = wire.Inspect("overrides", service and validate_service(service))
+        request = wire.Inspect("overrides", service)
         return msgspec.json.decode(await self._core.inspect(request), type=OverrideList)
 
     @on_client_loop
@@ -430,7 +433,7 @@ class Registry:
         """
         validate_types(shares=shares)
         rule = validate_rule(RoutingRule(dict(shares)))
-        command = SetRouting(validate_service(service), rule)
+        command = SetRouting(service, rule)
         await self._core.write(command)
 
     @on_client_loop
@@ -446,7 +449,7 @@ class Registry:
             Rejected: A rollout controls the split.
             Unavailable: The registry did not respond in time.
         """
-        command = SetRouting(validate_service(service), None)
+        command = SetRouting(service, None)
         await self._core.write(command)
 
     @on_client_loop
@@ -464,7 +467,6 @@ class Registry:
             Denied: The token may not resolve this service.
             Unavailable: The registry did not respond in time.
         """
-        service = service and validate_service(service)
         request = wire.Inspect("splits", service, min_revision=self._channel.seen)
         return msgspec.json.decode(await self._core.inspect(request), type=SplitList)
 
@@ -539,9 +541,7 @@ class Registry:
             validate_plan(plan)
         except Invalid as error:
             raise Invalid(error.message, field=error.field.removesuffix("_ms")) from None
-        return await self._core.rollout(
-            RolloutRequest(validate_service(service), "start", version, plan)
-        )
+        return await self._core.rollout(RolloutRequest(service, "start", version, plan))
 
     async def wait_for_rollout(self, rollout: RolloutStatus | ServiceName) -> RolloutStatus:
         """Wait until a rollout has ended, which its deadline ensures.
@@ -582,7 +582,7 @@ class Registry:
             UnknownRollout: The service has no rollout.
             Unavailable: The registry did not respond in time.
         """
-        return await self._core.rollout(RolloutRequest(validate_service(service), "status"))
+        return await self._core.rollout(RolloutRequest(service, "status"))
 
     async def rollouts(self) -> RolloutList:
         """List the latest rollout of each service that the token may resolve.
@@ -612,7 +612,7 @@ class Registry:
             Rejected: The rollout has ended.
             Unavailable: The registry did not respond in time.
         """
-        return await self._core.rollout(RolloutRequest(validate_service(service), "pause"))
+        return await self._core.rollout(RolloutRequest(service, "pause"))
 
     async def resume_rollout(self, service: ServiceName) -> RolloutStatus:
         """Continue a paused rollout, with a new hold and a new deadline.
@@ -630,7 +630,7 @@ class Registry:
             Rejected: The rollout has ended.
             Unavailable: The registry did not respond in time.
         """
-        return await self._core.rollout(RolloutRequest(validate_service(service), "resume"))
+        return await self._core.rollout(RolloutRequest(service, "resume"))
 
     async def abort_rollout(self, service: ServiceName) -> RolloutStatus:
         """End a rollout, and return the calls to the old version.
@@ -648,7 +648,7 @@ class Registry:
             Rejected: The rollout has completed.
             Unavailable: The registry did not respond in time.
         """
-        return await self._core.rollout(RolloutRequest(validate_service(service), "abort"))
+        return await self._core.rollout(RolloutRequest(service, "abort"))
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
         """Return the service's instances in the local site, using a linearizable read.
@@ -740,7 +740,7 @@ class Registry:
             TooStale: The available data is older than ``max_stale``.
             Unavailable: The registry is unreachable and no cached result can be used.
         """
-        service = validate_service(service)
+        validate_service(service)
         query = query_of(health, tags, zone, version, meta)
         validate_choice("consistency", consistency, CONSISTENCIES)
         stale_ms = -1
@@ -749,12 +749,16 @@ class Registry:
             stale_ms = round(max_stale * 1000)
         wants_fresh = consistency != "default" or stale_ms >= 0
 
+        def full_name() -> ServiceName:  # The first connection can change the result.
+            return self._namespace.full_name(service)
+
         def request() -> wire.Resolve:
-            ages_ms = site_ages_ms(self._cached(service)) if self._core.site_names else None
-            return wire.Resolve(service, query, consistency, stale_ms, self._channel.seen, ages_ms)
+            name = full_name()
+            ages_ms = site_ages_ms(self._cached(name)) if self._core.site_names else None
+            return wire.Resolve(name, query, consistency, stale_ms, self._channel.seen, ages_ms)
 
         def cached() -> ResolveResult | None:
-            return None if wants_fresh else self._recall(service, query)
+            return None if wants_fresh else self._recall(full_name(), query)
 
         def has_instances() -> bool:
             return (recalled := cached()) is not None and bool(recalled.records)
@@ -768,12 +772,13 @@ class Registry:
             async with self._channel.unless_silent(has_instances):
                 body = await self._requests.send(wire.RESOLVE, request, connect=connect)
         except Unavailable as error:
-            recalled = None if wants_fresh else self._fall_back(service, query, error)
+            recalled = None if wants_fresh else self._fall_back(full_name(), query, error)
             if recalled is None:
                 raise
             return recalled
-        result = self._result(service, query, wire.decode_resolved(body), wants_fresh=wants_fresh)
-        await self._cache.flush_once(service)
+        name = full_name()
+        result = self._result(name, query, wire.decode_resolved(body), wants_fresh=wants_fresh)
+        await self._cache.flush_once(name)
         return result
 
     def _fall_back(
@@ -863,7 +868,7 @@ class Registry:
             Denied: The token may not read this service.
             Unavailable: The registry did not respond in time.
         """
-        service = validate_service(service)
+        service = await self._core.full_name(service)
         return wire.decode_checked(await self._requests.send(wire.CHECKS, lambda: service))
 
     def service(

@@ -5,6 +5,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final
 
+from waypost._client.namespace import verbatim
 from waypost._client.thread import CLOSED
 from waypost._protocol.rollouts import RolloutStatus
 from waypost.errors import UnknownRollout, WaypostError
@@ -26,7 +27,7 @@ async def follow(
     while current.is_active and not current.needs_operator:
         await asyncio.sleep(POLL_S)
         try:
-            current = await get_status(first.service)
+            current = await get_status(verbatim(first.service))
         except WaypostError as error:
             is_outage = error.retryable and error.message != CLOSED
             if not is_outage or time.monotonic() - heard_s > OUTAGE_S_MAX:

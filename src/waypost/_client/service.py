@@ -72,7 +72,7 @@ class Service:
 
     @property
     def name(self) -> ServiceName:
-        """The name of the service."""
+        """The full name of the service. It can change until the client has first connected."""
         return self._live.name
 
     @property
@@ -464,7 +464,7 @@ class LiveService:
         can_report = is_local and self.traffic is not None and self.live_view.can_report
         excluded = len(registered) - len(records)
         with self._lock:
-            self.records = records
+            self.records, self.pool.service = records, self.name
             self.pool.replace(candidates, excluded=excluded, rule=rule, can_report=can_report)
             self.is_ready = self.live_view.view.source is not None
 

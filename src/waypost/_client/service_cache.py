@@ -26,6 +26,7 @@ from typing import Final
 import msgspec
 
 from waypost._client.os_threads import run_in_thread
+from waypost._client.remembered_names import RememberedNames
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._protocol.wire import EXPIRED_MS
@@ -228,6 +229,7 @@ class ServiceCache:
         """
         self._directory = directory
         self._registry = registry
+        self.names = RememberedNames(directory and self._path("").with_suffix(".names"))
         self._remembered: dict[ServiceName, CachedService] = {}
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -374,6 +376,7 @@ class ServiceCache:
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             with _locked(self._directory):
+                self.names.write()
                 for known in entries:
                     self._write_one(known)
             self._prune()

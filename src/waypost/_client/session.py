@@ -70,6 +70,7 @@ class ClientSession:
     ) -> None:
         self.client_loop = client_loop
         self.channel = channel
+        self.namespace = views.namespace
         self.timeout_s = timeout_s
         """The default time to wait for an acknowledgment."""
         self.desired_state = DesiredState()

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 
 from waypost._client.channel import Channel
 from waypost._client.consumer_name import own_name
+from waypost._client.namespace import DefaultNamespace
 from waypost._client.os_threads import unpatched
 from waypost._client.thread import ClientLoop
 from waypost._protocol import wire
@@ -57,7 +58,10 @@ class _OpenAttempt(Protocol):
 class TrafficReporter:
     """The attempts of one client since its last report."""
 
-    def __init__(self, channel: Channel, client_loop: ClientLoop) -> None:
+    def __init__(
+        self, channel: Channel, client_loop: ClientLoop, namespace: DefaultNamespace
+    ) -> None:
+        self._namespace = namespace
         self.tally = Tally()
         self.unanswered: set[_OpenAttempt] = set()
         """The attempts that wait for a response, and have not been reported as overdue."""
@@ -145,6 +149,10 @@ class TrafficReporter:
         self.run += 1
         self.report()
 
+    def discard(self) -> None:
+        """Drop the counts since the last report, because they are stored under wrong names."""
+        self.tally.take_reports("python", "", 0)
+
     def close(self) -> None:
         """Send the last report."""
         self._is_closed = True
@@ -175,7 +183,7 @@ class TrafficReporter:
             source = "provider"
             self._complete()
             self.schedule()
-        reports = self.tally.take_reports(source, own_name(), period_ms)
+        reports = self.tally.take_reports(source, own_name(self._namespace.name), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return

@@ -147,6 +147,17 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The lifetime that an admin has set, or 0. A rotation applies it to the new token."""
 
 
+class Whoami(msgspec.Struct, frozen=True, gc=False):
+    """The identity of a connection, as the node sees it."""
+
+    identity: str
+    """The name, or "" for a client without a token while authentication is not enforced."""
+    grants: Grants
+    mode: AuthMode
+    token_left_ms: int = 0
+    """The time until the token expires, or 0 if it never expires."""
+
+
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The limits on the resources that one tenant may store in the registry."""
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from waypost._protocol.addresses import parse_addresses
 from waypost.errors import Invalid
-from waypost.model import Instance, validate_instance
+from waypost.model import Instance, qualified, validate_instance
 
 STATIC: Final = "static:"
 _ITEM: Final = re.compile(r"(?:([^=]+)=)?([^=/]+:\d+)")
@@ -23,7 +23,7 @@ def is_static(text: str) -> bool:
     return text == STATIC or (text.startswith(STATIC) and "=" in text)
 
 
-def parse_static(text: str) -> tuple[Instance, ...]:
+def parse_static(text: str, namespace: str = "") -> tuple[Instance, ...]:
     """Parse a static list. An address without a service name belongs to the preceding service."""
     if "@" in text or "#" in text:
         raise Invalid(
@@ -41,6 +41,7 @@ def parse_static(text: str) -> tuple[Instance, ...]:
                 field="address",
             )
         (address,) = parse_addresses(found[2])
-        instance = Instance(service, f"static-{len(instances) + 1}", address.host, address.port)
+        name = qualified(service, namespace)
+        instance = Instance(name, f"static-{len(instances) + 1}", address.host, address.port)
         instances.append(validate_instance(instance))
     return tuple(instances)

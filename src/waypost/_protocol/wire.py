@@ -584,6 +584,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "splits",
         "rollouts",
         "traffic",
+        "whoami",
     ]
     service: ServiceName = ""
     id: InstanceId = ""
@@ -601,6 +602,8 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The prefix of the keys that a ``keys`` request returns."""
     min_revision: Revision = 0
     """The latest revision that the client has seen, for a ``splits`` request."""
+    namespace: str = ""
+    """The only namespace for an ``overview`` or ``history`` of all services, or "" for all."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
+from waypost._client.namespace import chosen_namespace
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.wire import DEADLINE_MS
@@ -20,7 +21,7 @@ from waypost._server.app import Server
 from waypost._server.registry.sessions.leases import PINGS_PER_LEASE
 from waypost._server.registry.views.pull_watch import follow
 from waypost.errors import Invalid, UnknownInstance
-from waypost.model import HealthFilter, Instance, Query, Record
+from waypost.model import HealthFilter, Instance, Query, Record, qualified, validate_service
 from waypost.testing._partition import Cut
 
 WAIT_S: Final = 5.0
@@ -282,7 +283,9 @@ class RegistryController:
         return [instance_view(record) for record in self._select(service, health)]
 
     def _select(self, service: str, health: HealthFilter = "resolvable") -> list[Record]:
-        _, records = self._node.observers.responses.select(service, Query(health=health))
+        _, records = self._node.observers.responses.select(
+            _full_name(service), Query(health=health)
+        )
         return records
 
     async def wait_for(self, service: str, instances: int, *, timeout: float = WAIT_S) -> None:
@@ -296,13 +299,14 @@ class RegistryController:
         Raises:
             AssertionError: The service did not reach the expected number in time.
         """
+        full_name = _full_name(service)
         try:
             async with asyncio.timeout(timeout):
-                async for _ in follow(self._server.registry.unfiltered, None, service, 0, ()):
+                async for _ in follow(self._server.registry.unfiltered, None, full_name, 0, ()):
                     if len(self._select(service)) == instances:
                         break
         except TimeoutError:
-            records = [record for record in self._records() if record.instance.service == service]
+            records = [record for record in self._records() if record.instance.service == full_name]
             registered = ", ".join(map(_described, records)) or "none"
             noun = "instance" if instances == 1 else "instances"
             raise AssertionError(
@@ -336,6 +340,11 @@ class RegistryController:
             connection.abort()
 
 
+def _full_name(service: str) -> str:
+    """Return the name that a service has for the clients of the test's process."""
+    return validate_service(qualified(service, chosen_namespace()[0] or ""))
+
+
 async def _turn(turns: int) -> int:
     await asyncio.sleep(0 if turns < _TURNS else 0.001)
     return turns + 1
@@ -348,6 +357,7 @@ def _is_meant(record: Record, provider: Provider) -> bool:
         return where in (
             instance.id,
             f"{instance.service}/{instance.id}",
+            f"{instance.service.partition('/')[2]}/{instance.id}",
             join_host_port(instance.host, instance.port),
         )
     registered = getattr(provider, "instance", None)

@@ -70,7 +70,7 @@ bench watch: --rate --connections --window --seconds
 bench write: --connections --window --seconds
 xds-bootstrap: --language --zone --id --tls
 """
-COMMON = {"--server", "--data-dir", "--secret-file", "--json"}
+COMMON = {"--namespace", "--server", "--data-dir", "--secret-file", "--json"}
 
 
 def walk(group: click.Group, prefix: str = "") -> Iterator[tuple[str, click.Command]]:

@@ -31,7 +31,7 @@ async def test_applied_changes_are_confirmed_once_per_loop_iteration() -> None:
     async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
         watch_id, request = await node.expect_watch()
-        assert request == wire.Watch("orders", 0, weights=True, consumer=own_name(), rule=True)
+        assert request == wire.Watch("orders", 0, weights=True, consumer=own_name(""), rule=True)
 
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
         for revision in (5, 6, 7):

@@ -29,6 +29,7 @@ NO_REGISTRY = "static:unused=127.0.0.1:1"
 @pytest.fixture(autouse=True)
 def no_other_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(target_check, "_hooks", set())
+    monkeypatch.setattr(target_check, "_full_names", {})
 
 
 @asynccontextmanager
@@ -180,8 +181,17 @@ async def test_simple_consumer_retries_a_rejected_post() -> None:
 )
 def test_only_another_name_at_this_address_is_rejected(target: str, is_rejected: bool) -> None:
     hook = HookedService("search", "published.invalid", 80)
+    hook.note_full_name("search", "search")
 
     assert rejected_target(hook.service, target, 8000) == (target if is_rejected else "")
+
+
+def test_name_is_accepted_in_every_namespace_until_the_own_is_known() -> None:
+    hook, target = HookedService("search", None, None), "prod/search@127.0.0.1:8000"
+    assert not rejected_target("search", target, 8000)
+
+    hook.note_full_name("search", "staging/search")
+    assert rejected_target("search", target, 8000)
 
 
 def test_call_for_another_server_in_the_process_is_rejected() -> None:

@@ -26,13 +26,22 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events, log_warnings, run
-from waypost._cli.options import Word, address_option, distinct_keys, duration, json_option, pair
+from waypost._cli.options import (
+    Word,
+    address_option,
+    distinct_keys,
+    duration,
+    json_option,
+    namespace_option,
+    pair,
+)
 from waypost._cli.register import child
 from waypost._cli.register.load import ProgramLoad
 from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client import signals
 from waypost._client.check import complete_checks
+from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 
@@ -167,6 +176,7 @@ def _json_file(path: str) -> dict[str, Any]:
     help="The path of the llama.cpp, vLLM or SGLang metrics, such as /metrics. Instances with "
     "long queues then receive less traffic, and a shutdown waits until the queue is empty.",
 )
+@namespace_option
 @address_option
 @json_option
 @click.argument("command", nargs=-1, metavar="[-- CMD...]", type=click.UNPROCESSED)
@@ -179,6 +189,7 @@ def register(
     drain_s: float,
     linger_s: float,
     stop_signal: str | None,
+    namespace: str | None,
     server: str,
     command: tuple[str, ...],
     **details: Any,
@@ -203,7 +214,9 @@ def register(
         )
     details["meta"] = dict(meta)
     details["checks"] = _checks(checks, check_interval, check_timeout, details["port"])
-    provider = _Provider(name, details, drain_s=drain_s, is_json=not output.is_for_people())
+    provider = _Provider(
+        name, namespace, details, drain_s=drain_s, is_json=not output.is_for_people()
+    )
     if command:
         provider.wrap(command, server, stop_signal, linger_s)
     log_warnings()
@@ -249,14 +262,20 @@ class _Provider:
     """The state of one ``waypost register`` run."""
 
     def __init__(
-        self, name: str, details: dict[str, Any], *, drain_s: float, is_json: bool
+        self,
+        name: str,
+        namespace: str | None,
+        details: dict[str, Any],
+        *,
+        drain_s: float,
+        is_json: bool,
     ) -> None:
         """Store the settings.
 
         ``details`` contains the keyword arguments for ``Registry.register``, plus the ``load_from``
         option.
         """
-        self._name = name
+        self._name, self._namespace = name, namespace
         self._details = details
         self._load = ProgramLoad(*self._address, details.pop("load_from"))
         self._drain_s = drain_s
@@ -279,6 +298,8 @@ class _Provider:
         """Prepare to run a program. This must be called before the event loop starts."""
         self._command = command
         env = {"WAYPOST": server, "WAYPOST_SERVICE": self._name}
+        if self._namespace is not None:  # The program finds any other source by itself.
+            env[NAMESPACE_VARIABLE] = self._namespace or NO_NAMESPACE
         if sys.platform == "win32":
             from waypost._cli.register.windows import start_program
 
@@ -297,7 +318,7 @@ class _Provider:
         if self._start is None:
             ends.update(signals.HANGUP)
         signals.on_signals(ends, self._signals.put_nowait)
-        async with waypost.connect(server) as registry:
+        async with waypost.connect(server, namespace=self._namespace) as registry:
             # Call register() without awaiting the result. This registers nothing, but raises an
             # error for invalid arguments before the program is started.
             registry.register(self._name, **self._details)

@@ -16,7 +16,7 @@ import click
 import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import run
-from waypost._cli.options import json_option, server_option
+from waypost._cli.options import json_option, namespace_option, server_option
 from waypost._cli.report.line_reader import LineReader
 from waypost._cli.report.log_counts import AGE_S_MAX, LogCounts
 from waypost._cli.serve.log import OneLine, Unhindered, write_now
@@ -40,9 +40,10 @@ WARN_S: Final = 60.0
 
 
 @click.command(short_help="Report the traffic in a gateway's access log.")
+@namespace_option
 @server_option
 @json_option
-def report(server: str) -> int | None:
+def report(namespace: str | None, server: str) -> int | None:
     """Read the JSON access log of Traefik or nginx from standard input, and report its traffic.
 
     Rollouts and 'waypost top' then include the gateway's requests. The token must be allowed to
@@ -61,7 +62,11 @@ def report(server: str) -> int | None:
     handler = Unhindered()
     handler.setFormatter(OneLine("waypost: %(message)s"))
     logging.getLogger("waypost").addHandler(handler)
-    return run(_Reporter(LineReader(sys.stdin.fileno())).run(server), "report the traffic", server)
+    return run(
+        _Reporter(LineReader(sys.stdin.fileno())).run(server, namespace),
+        "report the traffic",
+        server,
+    )
 
 
 class _Reporter:
@@ -77,11 +82,11 @@ class _Reporter:
         """The reason why the latest report was not sent."""
         self._has_warned_of_error = False
 
-    async def run(self, server: str) -> None:
+    async def run(self, server: str, namespace: str | None) -> None:
         with on_signals(STOP, self._stop):
             reading = asyncio.create_task(self._read())
             try:
-                async with waypost.connect(server, cache_dir=None) as registry:
+                async with waypost.connect(server, namespace=namespace, cache_dir=None) as registry:
                     is_last = False
                     while not is_last:
                         await asyncio.wait([reading], timeout=self._interval_s)

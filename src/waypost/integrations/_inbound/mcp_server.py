@@ -5,6 +5,7 @@ rebinding. That attack needs a browser and a domain that the attacker controls. 
 therefore admits only requests that have no ``Origin`` and that name this server itself.
 """
 
+import re
 from contextlib import suppress
 from ipaddress import ip_address
 from time import monotonic
@@ -52,7 +53,11 @@ class OwnHosts(AppWrapper):
 
     def __init__(self, app: Any, service: str, host: str | None) -> None:
         super().__init__(app)
-        name = ".".join(reversed(service.lower().split("/")))
+        name = ".".join(filter(None, reversed(service.lower().split("/"))))
+        # The default namespace is not known yet. Such hosts cannot be in public DNS either.
+        self._is_in_namespace = re.compile(
+            rf"{re.escape(name)}\.[a-z0-9-]+\.(?:waypost|service\.consul)"
+        ).fullmatch
         self._names = {name, f"{name}.waypost", f"{name}.service.consul", (host or name).lower()}
         self._rejected: set[tuple[bytes, str]] = set()
         """The hosts and paths that work only as localhost. The SDK logs every rejection."""
@@ -60,7 +65,7 @@ class OwnHosts(AppWrapper):
     def _is_own(self, header: bytes) -> bool:
         with suppress(ValueError):
             host = (urlsplit(f"//{header.decode()}").hostname or "").removesuffix(".")
-            return host in self._names or bool(ip_address(host))
+            return bool(host in self._names or self._is_in_namespace(host) or ip_address(host))
         return False
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:

@@ -29,6 +29,7 @@ from waypost._client.connect import connect_options
 from waypost._client.core import ZONE_VARIABLE, open_core
 from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.loop_watchdog import LoopWatchdog
+from waypost._client.namespace import DefaultNamespace
 from waypost._client.options import ConnectOptions
 from waypost._client.os_threads import Flag, refuse_eventlet, run_in_thread, start_thread
 from waypost._client.registration import Registration, RegistrationRequest, refusal_of, request_of
@@ -242,13 +243,24 @@ class ServerRegistration:
 
     def _start_reports(self, registry: Registry) -> None:
         """Report the load and the traffic of this process until the client is closed."""
+        client_loop_of(registry).call(partial(self._qualify, core_of(registry).namespace))
         if (meter := self._meter) is None:
             return
-        meter.service, meter.instance_id = self._service, self.details.get("id", "")
+        meter.instance_id = self.details.get("id", "")
         meter.version, meter.traffic = self.details.get("version", ""), core_of(registry).traffic
         if meter.traffic is not None:
             meter.traffic.report_as_provider(meter.count_successes)
         client_loop_of(registry).submit(registry.report_load(meter.take))
+
+    def _qualify(self, namespace: DefaultNamespace) -> None:
+        """Pass on the full name, and do so again if the first connection can change it."""
+        full_name = namespace.full_name(self.name)
+        if self._meter is not None:
+            self._meter.service = full_name
+        if namespace.is_certain(self.name):
+            self._hooked.note_full_name(self.name, full_name)
+        else:
+            namespace.on_final.append(partial(self._qualify, namespace))
 
     def _search(self, find: Callable[[], Listening | str]) -> Listening | None:
         began_s, warning = monotonic(), DelayWarning(self.name)

@@ -4,6 +4,9 @@ A hook rejects a call if its target (see ``_call_target``) has another service's
 server's address. A process can have hooks for several names, on one application or on several
 servers, so the other name is accepted if its hook may belong to the same server. It is also
 accepted if the process itself has registered that name at the port.
+
+A hook's name lacks the default namespace, which the process may know only once it has connected.
+Until then, the hook accepts its name in every namespace.
 """
 
 from math import inf
@@ -19,7 +22,7 @@ from waypost._client.own_host import may_be_local
 from waypost.errors import Invalid
 from waypost.integrations._call_target import REJECTED_HEADER
 from waypost.integrations._inbound.own_address import Listening
-from waypost.model import validate_service
+from waypost.model import namespace_of, qualified, validate_service
 
 REJECTION: Final = "The call was meant for another service. Send it to another instance."
 DISCARDED_BYTES_MAX: Final = 64 << 20
@@ -40,9 +43,18 @@ class HookedService:
     def __init__(self, service: str, host: str | None, port: int | None) -> None:
         """Record a hook, with the host and port that the user has set, if any."""
         self.service, self._host, self._port = service, host, port
+        self._full_name = ""
         self._started_s = self._stopped_s = inf
         self.socket: Listening | None = None
         _hooks.add(self)
+
+    def note_full_name(self, name: str, full_name: str) -> None:
+        """Record the full name of the hook, which the program calls ``name``."""
+        self._full_name = _full_names[name] = full_name
+
+    def has_name(self, service: str) -> bool:
+        """Return True if a full name is this hook's, or may turn out to be."""
+        return service == (self._full_name or qualified(self.service, namespace_of(service)))
 
     def note_start(self) -> None:
         """Record that the hook has begun to register its server."""
@@ -81,6 +93,8 @@ class HookedService:
 
 
 _hooks: Final[WeakSet[HookedService]] = WeakSet()
+_full_names: Final[dict[str, str]] = {}
+"""The full name for the name of each hook, which lets most calls pass after one lookup."""
 
 
 def rejected_target(name: str, targets: str, local_port: object) -> str:
@@ -90,7 +104,7 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
     """
     target = targets.rpartition(",")[2].strip()
     quoted, _, address = target.partition("@")
-    if quoted == name:
+    if quoted == _full_names.get(name, name):
         return ""
     host, _, port_text = unquote(address).rpartition(":")
     try:
@@ -98,13 +112,15 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
         port = int(port_text)
     except (Invalid, ValueError):  # The header is not one of ours.
         return ""
-    if service == own_service or not (target.isascii() and target.isprintable()):
+    if not (target.isascii() and target.isprintable()):
         return ""
     hooks = tuple(_hooks)
     own = [hook for hook in hooks if hook.service == own_service]
     own = [hook for hook in own if hook.is_running] or own
     own = [hook for hook in own if hook.port == port] or own
-    others = [hook for hook in hooks if hook.service == service]
+    if any(hook.has_name(service) for hook in own):
+        return ""
+    others = [hook for hook in hooks if hook.has_name(service)]
     is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own)
     if not is_own_port or any(hook.may_share_server(o, port) for hook in own for o in others):
         return ""

@@ -13,6 +13,7 @@ from waypost._client.blocking import BlockingRegistry, current_core
 from waypost._client.connect import ADDRESS_VARIABLE, connect
 from waypost._client.core import ClientCore
 from waypost._client.forks import after_fork
+from waypost._client.namespace import NAMESPACE_VARIABLE
 from waypost._client.os_threads import OsLock
 from waypost._client.registry import Registry
 from waypost._client.service import LiveService
@@ -213,7 +214,7 @@ class _SharedClients:
 
     def forget(self) -> None:
         self._lock = OsLock()
-        self._clients: dict[str, BlockingRegistry] = {}
+        self._clients: dict[tuple[str, str], BlockingRegistry] = {}
         self._routes: dict[LiveService, Route] = {}
         for router in list(self._routers):
             router.routes.clear()
@@ -232,10 +233,11 @@ class _SharedClients:
                         router.routes.pop(host, None)
 
     def client(self, address: str) -> BlockingRegistry:
+        key = address, os.environ.get(NAMESPACE_VARIABLE, "")
         with self._lock:
-            if address not in self._clients:
-                self._clients[address] = connect(address).blocking()
-            return self._clients[address]
+            if key not in self._clients:
+                self._clients[key] = connect(address).blocking()
+            return self._clients[key]
 
     def route(self, service: LiveService) -> Route:
         with self._lock:

@@ -82,11 +82,12 @@ class NamedChannel:
         options: Options,
         **more: Any,
     ) -> None:
-        self.name = validate_service(name)
+        # The canonical form of "orders.west" no longer shows that "west" may be a site.
+        labels, self.name = validate_service(name).split("/"), name.lower()
         self.host = self.name + SUFFIX
         self.router = router_of(balancer)
         self.is_closed = False
-        authority = ".".join(reversed(self.name.split("/")))
+        authority = ".".join(filter(None, reversed(labels)))
         settings = {
             # Don't use gRPC's global subchannel pool. An instance that restarts at the same address
             # would otherwise inherit the reconnect backoff of the old connection.

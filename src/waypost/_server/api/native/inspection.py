@@ -7,8 +7,11 @@ from msgspec.structs import replace
 
 from waypost._protocol import wire
 from waypost._protocol.health_checks import SEVERITIES, CheckState
+from waypost._protocol.identities import Grants, Whoami
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.auth.token_expiry import left_ms
+from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Rejected
@@ -46,10 +49,19 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
         case "traffic":
             service = validate_service(request.service)
             return msgspec.json.encode(await diagnostics.service_traffic(service))
+        case "whoami":
+            return msgspec.json.encode(_whoami(features.registry.node))
         case "overview":
             return msgspec.json.encode(
                 await diagnostics.overview(features.registry.status(), request.limit)
             )
+
+
+def _whoami(node: Node) -> Whoami:
+    if (principal := PRINCIPAL.get()) is None:
+        return Whoami("", Grants(), node.catalog.mode)
+    identity, mode = principal.identity, node.catalog.mode
+    return Whoami(identity.name, identity.grants, mode, left_ms(node, principal.until_ms))
 
 
 async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict[str, str]:

@@ -1,0 +1,89 @@
+"""The ``waypost whoami`` command, which shows how the registry and the client see this process."""
+
+import os
+from typing import Any
+
+import click
+import msgspec
+
+import waypost
+from waypost._cli import exits, output
+from waypost._cli.client_calls import NAMESPACE_SOURCES, client_command, shown_server
+from waypost._client.namespace import UNKNOWN
+from waypost._client.registry import core_of
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.identities import OPERATOR, Whoami, grants_text
+from waypost._protocol.static_instances import is_static
+from waypost._protocol.trust_rules import rule_name_of
+from waypost._protocol.wire import Inspect
+from waypost.errors import Unavailable
+
+
+@click.command(short_help="Show your identity, permissions and namespace.")
+@client_command("get the identity")
+async def whoami(registry: "waypost.Registry") -> int:
+    """Show the identity, permissions, default namespace and lane that apply to this shell.
+
+    If the registry refuses the token or is unreachable, the command still shows the local settings.
+
+    \b
+    Exit codes: 0 success, 3 registry unavailable, 4 token missing, expired or unknown.
+    """
+    core, server = core_of(registry), click.get_current_context().params["server"]
+    found, error = None, None
+    try:
+        found = msgspec.json.decode(await core.inspect(Inspect("whoami")), type=Whoami)
+    except Unavailable as refusal:
+        error = refusal
+    namespace = core.namespace
+    is_known = namespace.is_certain("name") or namespace.name not in ("", UNKNOWN)
+    facts: dict[str, Any] = {
+        "identity": found and found.identity,
+        "login": "operator" if found and found.identity == OPERATOR else _login_of(server),
+        "trust_rule": found and rule_name_of(found.identity),
+        "mode": found and found.mode,
+        "grants": found and msgspec.structs.asdict(found.grants),
+        "expires_in_ms": (found and found.token_left_ms) or None,
+        "namespace": namespace.name if is_known else None,
+        "namespace_source": namespace.source,
+        "lane": os.environ.get("WAYPOST_LANE", ""),
+        "registry": shown_server(server),
+        "error": error and {"code": error.code, "message": error.message},
+    }
+    if output.is_for_people():
+        output.print_table(("", facts["registry"]), _rows(facts, found))
+    else:
+        output.print_json(facts)
+    if error is not None:
+        raise error
+    return exits.OK
+
+
+def _login_of(server: str) -> str:
+    if is_static(server):
+        return "none"
+    registry = parse_connection_string(server)
+    return "jwt" if registry.jwt_file else "token" if registry.token else "none"
+
+
+def _rows(facts: dict[str, Any], found: Whoami | None) -> list[tuple[str, str]]:
+    logins = {
+        "operator": "the cluster secret or the node's socket",
+        "jwt": f"a JWT, by the trust rule {facts['trust_rule']}" if found else "a JWT",
+        "token": "a token",
+        "none": "no token",
+    }
+    rows = [("identity", "unknown" if found is None else found.identity or "anonymous")]
+    rows.append(("login", logins[facts["login"]]))
+    if found is not None:
+        permissions = grants_text(msgspec.structs.replace(found.grants, namespace=""))
+        if found.mode == "open" or not found.identity:
+            permissions = f"not checked, because the authentication mode is {found.mode}"
+        rows.append(("permissions", permissions))
+        if facts["login"] in ("token", "jwt"):
+            rows.append(("token expires", output.expiry_text(found.token_left_ms or -1)))
+    namespace, source = facts["namespace"], facts["namespace_source"]
+    shown = "unknown" if namespace is None else namespace or "none"
+    if namespace or source != "identity":
+        shown += f" (from {NAMESPACE_SOURCES[source]})"
+    return [*rows, ("namespace", shown), ("lane", facts["lane"] or "none")]

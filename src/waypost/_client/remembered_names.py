@@ -1,0 +1,108 @@
+"""Stores the facts that a client needs to qualify names if it starts during an outage.
+
+All environments share the files of ``service_cache``, which are stored under full names. One more
+file per registry has the default namespace of each credential, and the names of the sites. It is
+written before any service, but only once namespaces are in use. If the file is missing, no
+credential is therefore known to have a namespace, and a new token can use the cache.
+"""
+
+import os
+from base64 import urlsafe_b64decode
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.wire import Welcome
+
+CREDENTIALS_MAX: Final = 256
+"""The number of credentials in a file. Rotations add entries, so the oldest ones are dropped."""
+
+
+class _Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    has_namespaces: bool
+    sites: tuple[str, ...] | None
+    by_credential: dict[str, str]
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Content).decode
+
+
+class RememberedNames:
+    """The file of one registry. Without a path, nothing is remembered."""
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._latest: _Content | None = None
+        self._written: _Content | None = None
+        self._exists = False
+
+    def recall(
+        self, registry: ConnectionString | None
+    ) -> tuple[str | None, tuple[str, ...] | None]:
+        """Return the namespace of a credential's identity and the sites, or None if unknown."""
+        content = self._read()
+        if content is None:
+            return "", None
+        self._exists = True
+        if not content.has_namespaces:
+            return "", content.sites
+        return content.by_credential.get(_credential_key(registry)), content.sites
+
+    def remember(
+        self, registry: ConnectionString | None, welcome: Welcome, *, has_namespace: bool
+    ) -> None:
+        """Store the facts of a handshake for the next ``write``."""
+        if self._path is not None and (welcome.has_namespaces or has_namespace or self._exists):
+            key = _credential_key(registry)
+            own = {key: welcome.namespace} if key else {}
+            self._latest = _Content(welcome.has_namespaces, welcome.sites, own)
+
+    def write(self) -> None:
+        """Update the file. The caller must hold the lock of the directory.
+
+        Raises:
+            OSError: The file cannot be written, so no service may be written either.
+        """
+        latest = self._latest
+        if self._path is None or latest is None:
+            return
+        if latest is self._written and self._path.exists():
+            return
+        before = self._read()
+        known = before.by_credential.items() if before and latest.has_namespaces else ()
+        entries = [each for each in known if each[0] not in latest.by_credential]
+        entries += latest.by_credential.items()
+        content = _Content(latest.has_namespaces, latest.sites, dict(entries[-CREDENTIALS_MAX:]))
+        beside = self._path.with_suffix(f".{os.getpid()}.tmp")
+        try:
+            beside.touch(mode=0o600)
+            beside.write_bytes(msgspec.msgpack.encode(content))
+            beside.replace(self._path)
+        finally:
+            beside.unlink(missing_ok=True)
+        self._written = latest
+
+    def _read(self) -> _Content | None:
+        try:
+            return None if self._path is None else _decode(self._path.read_bytes())
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+            return _Content(True, None, {})
+
+
+def _credential_key(registry: ConnectionString | None) -> str:
+    """Return a digest that identifies a credential, or "" if its JWT cannot be read."""
+    parts: list[object] = [registry.token if registry else ""]
+    if registry is not None and registry.jwt_file is not None:
+        # A JWT is replaced every few minutes, but these claims stay the same for a workload.
+        try:
+            payload = urlsafe_b64decode(registry.jwt_file.read_text().split(".")[1] + "==")
+            claims = msgspec.json.decode(payload, type=dict[str, Any])
+        except (OSError, ValueError, IndexError, msgspec.MsgspecError):
+            return ""
+        parts = [str(registry.jwt_file), *map(claims.get, ("iss", "aud", "sub"))]
+    return blake2b(repr(parts).encode(), digest_size=16).hexdigest()
