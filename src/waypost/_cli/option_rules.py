@@ -71,7 +71,10 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--linger --stop-signal", "COMMAND"),
         Excludes("--ttl=0", "--drain", unless="COMMAND"),
     ),
-    "resolve": (Needs("--policy", "--one"), Excludes("--at", "--one --consistency --max-stale")),
+    "resolve": (
+        Needs("--policy", "--one"),
+        Excludes("--at", "--one --lane --consistency --max-stale"),
+    ),
     "secure": (Alone("--back"),),
     "serve": (
         *_ETCD,

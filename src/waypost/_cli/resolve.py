@@ -18,7 +18,7 @@ from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.static_instances import is_static
 from waypost.errors import NoInstance, Unauthenticated, UnknownService
-from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
+from waypost.model import AS_OF_KEY, HEALTHS, Query, lane_name, resolvable, validate_lane
 
 
 @click.command(short_help="Look up the instances of a service.")
@@ -41,6 +41,11 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
     "--tag", "tags", multiple=True, help="Only show instances with this tag. Can be repeated."
 )
 @click.option("--zone", default="", help="Only show instances in this zone.")
+@click.option(
+    "--lane",
+    default="",
+    help="Show the instances in this lane, or the ordinary ones if the lane has none.",
+)
 @click.option(
     "--meta",
     type=pair,
@@ -72,6 +77,7 @@ async def resolve(
     policy: PolicyName | None,
     meta: tuple[tuple[str, str], ...],
     at_ms: int | None,
+    lane: str,
     **conditions: Any,
 ) -> None:
     """Show the instances of the service NAME that should receive traffic.
@@ -91,6 +97,8 @@ async def resolve(
         query = Query(conditions["health"], conditions["tags"], conditions["zone"], meta=dict(meta))
         await print_service_at(registry, name, at_ms, query)
         return
+    if lane:
+        name = await _name_for(registry, name, validate_lane(lane))
     result = await registry.resolve(name, meta=dict(meta), **conditions)
     server = click.get_current_context().params["server"]
     if result.source in ("cache", "disk") and not is_static(server):
@@ -125,6 +133,13 @@ async def resolve(
         )
     if not records:
         await _explain_none(registry, name)
+
+
+async def _name_for(registry: "waypost.Registry", name: str, lane: str) -> str:
+    """Return the name of the instances that receive the calls with a lane's mark."""
+    service = core_of(registry).service(name, DEFAULT_POLICY)
+    await service.ready()
+    return lane_name(name, lane) if lane in service.live_view.lanes else name
 
 
 async def _rule_of(registry: "waypost.Registry", name: str) -> RoutingRule | None:

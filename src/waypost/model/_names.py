@@ -15,6 +15,8 @@ LANE_MARK: Final = "~"
 _LABEL: Final = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 _NAMESPACED: Final = re.compile(rf"{_LABEL}/{_LABEL}")
 _DOTTED: Final = re.compile(rf"({_LABEL})\.({_LABEL})")
+LANE_PATTERN: Final = f"^({_LABEL})?$"
+"""The JSON Schema pattern of a lane that may be empty."""
 _is_label: Final = re.compile(_LABEL).fullmatch
 
 

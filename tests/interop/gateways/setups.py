@@ -41,7 +41,7 @@ class Upstream(ThreadingHTTPServer):
     """An instance that responds with its version."""
 
     def __init__(self, host: str, port: int, version: str) -> None:
-        self.delay_s, self.fails_every, self.has_seen_pin = 0.0, 0, False
+        self.delay_s, self.fails_every, self.has_seen_mark = 0.0, 0, False
         upstream, numbers = self, itertools.count(1)
 
         class Handler(BaseHTTPRequestHandler):
@@ -60,7 +60,7 @@ class Upstream(ThreadingHTTPServer):
                     self.close_connection = True
                     return
                 time.sleep(upstream.delay_s)
-                upstream.has_seen_pin |= "waypost-version" in self.headers
+                upstream.has_seen_mark |= "baggage" in self.headers
                 has_failed = upstream.fails_every and next(numbers) % upstream.fails_every == 0
                 self.close_connection |= self.path == "/broken"
                 self.send_response(500 if has_failed else 200)
@@ -92,16 +92,21 @@ class Setup:
         self._hosts = (f"127.0.1.{number}" for number in itertools.count(1))
         self.gateway: Process
 
-    def add(self, instance_id: str, version: str) -> Upstream:
+    def add(self, instance_id: str, version: str, name: str = "orders") -> Upstream:
         """Start and register an instance."""
         host = next(self._hosts)
         upstream = Upstream(host, self.upstream_port, version)
         self.cluster.callback(upstream.stop)
         where = "--host", host, "--port", str(self.upstream_port), "--version", version
-        self.cluster.run("register", "orders", "--id", instance_id, *where, "--ttl", "0")
+        self.cluster.run("register", name, "--id", instance_id, *where, "--ttl", "0")
         return upstream
 
-    def start_envoy(self) -> None:
+    def enable_lanes(self) -> None:
+        """Let "orders" have lanes."""
+        (file := self.directory / "waypost.toml").write_text("[services.orders]\nlanes = true\n")
+        self.cluster.run("apply", str(file))
+
+    def start_envoy(self, *, keeps_marks: bool = False) -> None:
         """Start Envoy with one name for all nodes."""
         replacements = {
             "port_value: 8080": f"port_value: {self.port}",
@@ -109,12 +114,17 @@ class Setup:
             "registry.example.com": NAME,
             "TOKEN": self.edge.partition("@")[0],
         }
-        (self.directory / "envoy.yml").write_text(file_of("envoy.yml", {**replacements}))
+        config = file_of("envoy.yml", {**replacements})
+        if keeps_marks:
+            config = re.sub(r" *early_header_mutation_extensions:\n(.*\n){4}", "", config)
+        (self.directory / "envoy.yml").write_text(config)
         self.start(
             envoy_program(), "-c", "envoy.yml", "--concurrency", "1", "--disable-hot-restart"
         )
 
-    def start_traefik(self, *, uses_agent: bool = False) -> None:
+    def start_traefik(
+        self, *, uses_agent: bool = False, has_parent: bool = False, keeps_marks: bool = False
+    ) -> None:
         """Start Traefik with one name for all nodes, or with an agent."""
         endpoint = f"https://{NAME}:{self.cluster.https_port}"
         if uses_agent:
@@ -129,14 +139,23 @@ class Setup:
         )
         if uses_agent:
             config = re.sub(r"    (headers|tls):\n.*\n", "", config)
+        routes = file_of("routes.yml", {"      service: orders@http\n": ""} if has_parent else {})
+        if has_parent:
+            config = config.replace("service=orders", "service=orders&parent=orders@file")
+        if keeps_marks:
+            config += "  fields: {headers: {names: {Baggage: keep}}}\n"
+            routes = file_of("lane-routes.yml", {})
         (self.directory / "traefik.yml").write_text(config)
-        (self.directory / "routes.yml").write_text(file_of("routes.yml", {}))
+        (self.directory / "routes.yml").write_text(routes)
         self.start(from_conda("traefik", TRAEFIK), "--configfile", "traefik.yml")
 
-    def start_nginx(self) -> None:
+    def start_nginx(self, *, keeps_marks: bool = False) -> None:
         """Start nginx with the DNS of an agent."""
         addresses = {"127.0.0.1:8080": f"127.0.0.1:{self.port}", ":9000": f":{self.upstream_port}"}
         config = file_of("orders.conf", {**addresses, "127.0.0.1:8600": self._agent_dns()})
+        if keeps_marks:
+            config = config.replace('proxy_set_header baggage "";', "")
+            config = config.replace('{"msec"', '{"baggage":"$http_baggage","msec"')
         modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         paths = " ".join(f"{module}_temp_path temp;" for module in modules)
         (self.directory / "nginx.conf").write_text(

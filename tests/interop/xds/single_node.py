@@ -12,6 +12,7 @@ from tests.support.clients.xds.programs import (
 from tests.support.clients.xds.providers import Provider
 from waypost._protocol.commands import Command
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.traffic import InstanceCounts
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
@@ -61,6 +62,13 @@ class Node:
         """Set the split of ``orders``, or remove it if there are no shares."""
         rule = RoutingRule(shares) if shares else None
         self._thread.submit(self._thread.server.features.routing.write("orders", rule)).result()
+
+    def collect_rows(self) -> list[InstanceCounts]:
+        """Return a list that receives the rows of all later traffic reports."""
+        rows: list[InstanceCounts] = []
+        listeners = self._thread.server.features.traffic.on_counts
+        listeners.append(lambda _who, _service, new, _source: rows.extend(new))
+        return rows
 
     def write(self, command: Command) -> None:
         self._thread.submit(self._thread.server.registry.write([command])).result()

@@ -7,7 +7,8 @@ import pytest
 
 from tests.interop.xds.single_node import Make, Node
 from tests.interop.xds.test_splits import KINDS, under_load
-from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller
+from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller, DocumentedEnvoy
+from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
 from waypost._protocol.commands import Apply, Deregister
 from waypost._protocol.declarations import DeclaredService
@@ -16,10 +17,15 @@ CLIENTS: dict[str, Make] = KINDS | {
     kind: lambda directory, nodes, name, make=make: make(directory, nodes, f"xds:///{name}")  # type: ignore[misc]
     for kind, make in GRPC_CLIENTS.items()
 }
-pytestmark = [pytest.mark.parametrize("kind", CLIENTS), pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 MARK = "waypost-lane=fix-4"
 LONGEST = "k" * 63
 """Envoy 1.40 rejects all routes if one pattern exceeds ``re2.max_program_size.error_level``."""
+
+
+@pytest.fixture(params=CLIENTS)
+def kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
 
 
 @pytest.fixture
@@ -82,3 +88,22 @@ def test_no_call_fails_while_a_lane_comes_and_goes(
         load.reaches("a")
 
     assert set(load.total) == {"a", in_lane}, load.total
+
+
+def test_envoy_reports_all_marked_calls_apart(node: Node, tmp_path: Path) -> None:
+    """Envoy 1.40 logs the name of the route for each attempt, and not only for the call."""
+    node.write(Apply("git", {"orders": DeclaredService(lanes=True)}))
+    node.register("orders", "a", http=True)
+    node.register("orders~fix-4", "b", http=True)
+    rows, page = node.collect_rows(), (ROOT / "docs/reference/apis/xds.md").read_text()
+
+    def counted(*, is_marked: bool) -> int:
+        return sum(row.counts.requests for row in rows if row.is_marked == is_marked)
+
+    with DocumentedEnvoy(tmp_path, node.xds, page.split("```yaml\n")[1].split("```")[0]) as envoy:
+        poll_until(lambda: envoy.call(1, MARK) == {"b": 1}, envoy.log)
+        assert envoy.call(4, "waypost-lane=further-down") == {"a": 4}
+        assert envoy.call(2, "a=1") == {"a": 2}
+        poll_until(lambda: counted(is_marked=True) + counted(is_marked=False) == 7, lambda: rows)
+
+    assert counted(is_marked=False) == 2

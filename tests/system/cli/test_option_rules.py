@@ -26,7 +26,7 @@ agent: --name --advertise --host --http-port --dns-port --default-token-file --d
 leave: --http-port
 register: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
     --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from
-resolve: --one --policy --health --tag --zone --meta --consistency --max-stale --at
+resolve: --one --policy --health --tag --zone --meta --consistency --max-stale --at --lane
 list services: --site
 watch: --exec
 history: --id --since --limit

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._protocol.attempts import LATENCY_MS_MAX, NAME_CHARS_MAX
+from waypost._protocol.lane_patterns import ANY_LANE
 from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
 from waypost.errors import Invalid
 from waypost.model import validate_service
@@ -26,6 +27,7 @@ _NGINX_SECONDS_MIN: Final = 0.0005
 """The latency for a logged 0.000, which would otherwise look ten times faster than 0.001."""
 _NGINX_GROUPS: Final = re.compile(r" : ?")
 """The separator that nginx logs after an internal redirect, such as that of ``error_page``."""
+_has_mark: Final = re.compile(ANY_LANE).fullmatch
 
 _Value = str | float | None
 
@@ -38,6 +40,7 @@ class LoggedAttempt(NamedTuple):
     status: int | str
     seconds: float | None
     is_retried: bool = False
+    is_marked: bool = False
 
 
 class _Line(msgspec.Struct, gc=False):
@@ -49,10 +52,12 @@ class _Line(msgspec.Struct, gc=False):
     DownstreamStatus: int = 0
     OriginStatus: int | None = None
     OriginDuration: float | None = None
+    traefik_baggage: str = msgspec.field(default="", name="request_Baggage")
 
     msec: _Value = None
     service: str | None = None
     status: _Value = None
+    baggage: str = ""
     upstream_addr: str | None = None
     upstream_status: _Value = None
     upstream_connect_time: _Value = None
@@ -94,6 +99,8 @@ class LogParser:
             raise ValueError("The line has neither Traefik's 'StartUTC' nor nginx's 'msec'.")
         for attempt in attempts:
             _validate(attempt)
+        if _has_mark(line.baggage or line.traefik_baggage):
+            attempts = [attempt._replace(is_marked=True) for attempt in attempts]
         return ended_s, attempts
 
     def _traefik(self, line: _Line) -> list[LoggedAttempt]:

@@ -58,7 +58,15 @@ from waypost._protocol.identities import (
 from waypost._protocol.mcp_a2a.descriptions import read_description, text_of
 from waypost._protocol.trust_rules import rule_name_of
 from waypost.errors import Denied, Invalid
-from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service, written_name
+from waypost.model import (
+    NACOS_ALIAS_KEY,
+    Instance,
+    ServiceName,
+    lane_name,
+    split_lane,
+    validate_service,
+    written_name,
+)
 
 NEEDS_TOKEN: Final = (
     "Get a token from 'waypost allow'. For Waypost clients, set $WAYPOST to the entire connection "
@@ -229,15 +237,21 @@ def _may_see_checks(grants: Grants, service: ServiceName) -> bool:
 
 
 def _may_register(identity: Identity, command: Register) -> bool:
-    patterns, instance = identity.grants.register, command.instance
+    grants, instance = identity.grants, command.instance
+    # No API publishes a lane under an alias, but its provider sends its usual aliases.
+    lane = split_lane(instance.service)[1]
     return (
-        may_register(identity.grants, instance.service)
+        may_register(grants, instance.service)
         and (
             _RENAMING_KEYS.isdisjoint(instance.meta)
-            or all(covers_service(patterns, alias) for alias in _aliases(instance))
+            or all(may_register(grants, _in_lane(alias, lane)) for alias in _aliases(instance))
         )
         and (not command.session or _may_use_session(identity, command.session))
     )
+
+
+def _in_lane(name: ServiceName, lane: str) -> ServiceName:
+    return lane_name(split_lane(name)[0], lane) if lane else name
 
 
 def _may_override(identity: Identity, command: Override) -> bool:
@@ -276,7 +290,9 @@ def _aliases(instance: Instance) -> list[str]:
         # Ignore an invalid description. It is never served to clients, so its name cannot act as an
         # alias.
         with suppress(Invalid):
-            names.append(mcp_alias(instance.service, read_description("mcp", text).name))
+            names.append(
+                mcp_alias(split_lane(instance.service)[0], read_description("mcp", text).name)
+            )
     return list(filter(None, names))
 
 
@@ -301,7 +317,10 @@ def _may_use_session(identity: Identity, session: str) -> bool:
     if session.startswith(_LOCK_SESSION):
         return _may_use_lock_session(identity, session.removeprefix(_LOCK_SESSION))
     is_own = session.startswith(session_of(identity.name, ""))
-    return is_own and (identity.name not in WITHOUT_TOKEN or bool(identity.grants.register))
+    return is_own and (
+        identity.name not in WITHOUT_TOKEN
+        or bool(identity.grants.register or identity.grants.lanes)
+    )
 
 
 def _leased(session: str) -> ServiceName:

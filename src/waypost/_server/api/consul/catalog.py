@@ -155,7 +155,7 @@ async def _on_node(
     name, view = call.rest, call.view()
     if not name:
         raise ConsulError(400, "Missing node name")
-    records = await call.state.on_node(name)
+    records = await call.state.listed_on(name)
     if not records and not call.state.has_node(name):
         return None, ()
     own = [each["Service"] for each in view.server_entries() if each["Node"]["Node"] == name]

@@ -23,7 +23,7 @@ from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
+from waypost.model import AT_SITE, Record, Revision, ServiceName, is_lane, is_pickable
 
 
 class ConsulState:
@@ -111,6 +111,11 @@ class ConsulState:
             found = [*await self.named_on(name), *nameless]
         ordered = await sorted_cooperatively(found, partial(precedence, catalog))
         return [record async for record in cooperatively(ordered)]
+
+    async def listed_on(self, name: NodeName) -> list[Record]:
+        """Return the instances on a node that consumers may call, which excludes the lanes."""
+        records = cooperatively(await self.on_node(name))
+        return [record async for record in records if not is_lane(record.instance.service)]
 
     async def named_on(self, name: NodeName) -> list[Record]:
         """Return the instances that name a node, sorted by service and id."""

@@ -14,7 +14,7 @@ from waypost._server.catalog.rows import Row
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, own_records
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Record, resolvable
+from waypost.model import Record, is_lane, resolvable
 
 INDEXED_MAX: Final = 50_000
 """The maximum number of instances for which the reverse lookup index is built.
@@ -134,7 +134,8 @@ class CatalogView:
             if node.lower() == name
         ]
         nodes = reads.catalog.nodes
-        ranks = {key: nodes.rank(written, key[0]) for key in nodes.each_on(written)}
+        keys = (key for key in nodes.each_on(written) if not is_lane(key[0]))
+        ranks = {key: nodes.rank(written, key[0]) for key in keys}
         best = min(ranks.values(), default=0)
         return own or sorted(
             {reads.record(*key).instance.host for key in ranks if ranks[key] == best}

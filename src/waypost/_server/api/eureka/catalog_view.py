@@ -65,6 +65,7 @@ from waypost.model import (
     Record,
     Revision,
     ServiceName,
+    is_lane,
     written_name,
 )
 
@@ -477,6 +478,7 @@ async def _latest(
     last: dict[tuple[ServiceName, InstanceId], tuple[ChangeKind, Row]] = {
         key_of(change.record): (change.kind, pack_row(change.record))
         async for change in cooperatively(changes)
+        if not is_lane(change.record.instance.service)
     }
     encoded: list[_Change] = [
         (*key, _ACTIONS[kind], row) async for key, (kind, row) in cooperatively(last.items())

@@ -23,7 +23,7 @@ from waypost._protocol.mcp_a2a.descriptions import (
     text_of,
 )
 from waypost.errors import Invalid
-from waypost.model import Instance, InstanceId, Record, ServiceName, validate_service
+from waypost.model import Instance, InstanceId, Record, ServiceName, is_lane, validate_service
 
 _SEMANTIC: Final = re.compile(r"v?(\d+(?:\.\d+)*)(?:-([^+]*))?(?:\+.*)?")
 _LABEL_CHARS_MAX: Final = 100
@@ -128,6 +128,8 @@ class Listing:
 
 def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKey, str]]:
     """Yield a (listing key, description) pair for each valid description of an instance."""
+    if is_lane(instance.service):  # Clients find a server by the name in its description.
+        return
     for protocol in PROTOCOLS:
         text = text_of(instance, protocol)
         if not text and protocol == "mcp" and mcp_path_of(instance):

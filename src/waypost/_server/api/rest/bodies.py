@@ -40,8 +40,10 @@ from waypost.model import (
     Revision,
     ServiceName,
     Source,
+    lane_name,
     validate_instance,
     validate_instance_id,
+    validate_lane,
     validate_service,
     validate_ttl,
     validate_why,
@@ -68,6 +70,7 @@ from waypost.model._limits import (
     WEIGHT_MAX,
     WHY_CHARS_MAX,
 )
+from waypost.model._names import LANE_PATTERN
 
 CHECK_ID_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$"
 _HEADER_NAME: Final = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}$"
@@ -459,6 +462,14 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         ),
     ] = None
     a2a: Annotated[dict[str, Any] | None, _documented("The agent card of an A2A agent.")] = None
+    lane: Annotated[
+        str,
+        _documented(
+            "The lane to register in. Later requests about the instance use the service name "
+            "`SERVICE~LANE`.",
+            pattern=LANE_PATTERN,
+        ),
+    ] = ""
 
     def own_checks(self) -> tuple[Check, ...] | None:
         """Return the validated checks, or None if the registration does not specify any."""
@@ -485,7 +496,7 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             Invalid: A field is invalid.
         """
         instance = Instance(
-            service,
+            lane_name(service, self.lane and validate_lane(self.lane)),
             instance_id,
             self.host,
             self.port,

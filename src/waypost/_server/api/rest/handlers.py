@@ -61,6 +61,8 @@ from waypost.model import (
     Query,
     Revision,
     Source,
+    lane_name,
+    validate_lane,
     validate_query,
     validate_service,
 )
@@ -80,6 +82,7 @@ _STARTED_AT_ONCE: Final = 100
 async def register(call: Call, body: Registration) -> Response:
     """Register an instance, or update an existing registration."""
     instance = body.instance(call.name, call.id)
+    call.service = instance.service  # The body may have added a lane.
     before = _registered(call)
     done = await call.registry.register(
         instance,
@@ -220,13 +223,13 @@ async def resolve(call: Call) -> Response:
     conditions = conditions_of(call, "resolvable")
     site = query.one("site")
     reads = call.reads.at_site(site) if site else call.reads.across_sites()
+    consistency: Consistency = query.choice("consistency", CONSISTENCIES, "default")
+    if lane := query.one("lane"):
+        await reads.make_fresh(Resolve(call.service, consistency=consistency))
+        if (lane := validate_lane(lane)) in reads.catalog.lanes(call.service):
+            call.service = lane_name(call.service, lane)
     resolved = await reads.resolve(
-        Resolve(
-            call.service,
-            conditions,
-            query.choice("consistency", CONSISTENCIES, "default"),
-            query.duration_ms("max_stale", -1),
-        )
+        Resolve(call.service, conditions, consistency, query.duration_ms("max_stale", -1))
     )
     if not resolved.known or reads.catalog.service(call.service) is None:
         raise UnknownService(

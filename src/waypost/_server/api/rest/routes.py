@@ -48,6 +48,7 @@ from waypost._server.features.diagnostics.operations import (
 )
 from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.features.diagnostics.releases import Releases
+from waypost.model._names import LANE_PATTERN
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
@@ -402,6 +403,11 @@ OPERATIONS: Final = (
                 {"type": "string", "enum": list(handlers.HEALTH_FILTERS), "default": "resolvable"},
             ),
             _SITE,
+            Parameter(
+                "lane",
+                "Return the instances in this lane, or the ordinary ones if it has none.",
+                {"type": "string", "pattern": LANE_PATTERN},
+            ),
             *_CONDITIONS,
             Parameter(
                 "consistency",
@@ -569,6 +575,13 @@ OPERATIONS: Final = (
             {"type": "string", "pattern": f"^{traefik.NAME.pattern}$"},
             is_repeatable=True,
             is_required=True,
+        ),
+        Parameter(
+            "parent",
+            "A router of yours, such as `orders@file`, that gets a child router for the service "
+            "and for each of its lanes. Give one for each `service`, in the same order, or none.",
+            {"type": "string", "pattern": f"^{traefik.ROUTER.pattern}$"},
+            is_repeatable=True,
         ),
         description="The weights of the servers follow the split. An agent also serves this path.",
     ),

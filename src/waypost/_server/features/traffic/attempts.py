@@ -11,7 +11,7 @@ from waypost._server.features.traffic.reports import Traffic, require_report
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost.errors import Denied, Invalid
-from waypost.model import ServiceName, validate_service
+from waypost.model import ServiceName, is_lane, validate_service
 
 _CLIENT_LEFT: Final = 499
 """The status that nginx and Traefik log if the client has closed its connection."""
@@ -71,15 +71,17 @@ def _count(
 ) -> bool:
     """Count an attempt, and the call that it ends. Return False if its address is unknown."""
     count, latency_ms = attempt.count, attempt.latency_ms
+    is_marked = attempt.is_marked or is_lane(service)
     if not attempt.address:
-        tally.calls[service, "no_instance"] += count
+        if not is_marked:
+            tally.calls[service, "no_instance"] += count
         return True
     if (instance := index.find(attempt.address, period_ms)) is not None:
         latency_ns = None if latency_ms is None else round(latency_ms * 1e6)
-        tally.add(service, *instance, status, latency_ns, count)
+        tally.add(service, *instance, status, latency_ns, count, is_marked)
     is_impatient = status == CANCELED and latency_ms is not None and latency_ms < PATIENCE_S * 1000
     # A gateway may also have upstreams that are not services, and those raise no alerts.
-    if index and not (attempt.is_retried or is_impatient):
+    if index and not (attempt.is_retried or is_impatient or is_marked):
         tally.calls[service, "failed" if status in FAILURES else "answered"] += count
     return instance is not None
 

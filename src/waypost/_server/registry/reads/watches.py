@@ -6,6 +6,9 @@ receives the latest change of each instance that it missed, or a snapshot if tha
 server therefore stores one revision per watcher instead of a queue. A long history is sent in
 several steps, each of which ends at the state of an earlier revision.
 
+A client's watch of all services omits the lanes that it does not name. Proxies, syncs and other
+sites use such watches, and would send ordinary calls to a lane.
+
 A watcher can confirm the revisions that it has applied. A drain waits until every watcher of the
 service has confirmed the drain's revision.
 
@@ -33,7 +36,7 @@ from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
 from waypost._server.runtime.chunking import Steps, at_once
-from waypost.model import Change, ServiceName
+from waypost.model import Change, ServiceName, is_lane
 
 ALL: Final = ""
 """The service name that selects all services in a watch."""
@@ -47,7 +50,7 @@ This is about 1,000 changes, which the slowest API decodes and encodes in about 
 class ChangeBatch:
     """The changes that one or more consecutive log entries made to the watched services."""
 
-    __slots__ = ("changes", "encoded", "rerouted", "revision")
+    __slots__ = ("_without_lanes", "changes", "encoded", "rerouted", "revision")
 
     def __init__(
         self, revision: int, changes: list[Change], rerouted: Collection[ServiceName] = ()
@@ -58,6 +61,25 @@ class ChangeBatch:
         self.rerouted = rerouted
         """The services whose routing rules changed. The catalog has their current rules."""
         self.encoded: dict[str, Any] = {}
+        self._without_lanes: ChangeBatch | bool = False
+        """False until it is needed, and True if the batch has no lanes."""
+
+    def without_lanes(self, named: Collection[ServiceName]) -> "ChangeBatch":
+        """Return the batch without the changes in lanes, except for the named ones."""
+        if self._without_lanes is False:
+            shown = self._keeping(())
+            self._without_lanes = len(shown.changes) == len(self.changes) or shown
+        if isinstance(self._without_lanes, bool):
+            return self
+        return self._keeping(named) if named else self._without_lanes
+
+    def _keeping(self, lanes: Collection[ServiceName]) -> "ChangeBatch":
+        changes = [
+            change
+            for change in self.changes
+            if not is_lane(name := change.record.instance.service) or name in lanes
+        ]
+        return ChangeBatch(self.revision, changes, self.rerouted)
 
     def anonymous(self) -> "ChangeBatch":
         """Return a copy of the batch in which the author (``by``) of each change is removed."""
@@ -281,11 +303,16 @@ class Watches:
             return
         if watcher.sent < first:
             watcher.sent = batch.revision
-            watcher.reader.send_changes(batch if watcher.sees_by else anonymous)
+            self._deliver(watcher, batch if watcher.sees_by else anonymous)
         elif watcher.sent < batch.revision:  # The watcher already has a part of the batch.
             self._bring_up(watcher)
         if self._barriers and not watcher.confirms:
             self.confirmed(watcher, watcher.sent)
+
+    def _deliver(self, watcher: Watcher, batch: ChangeBatch) -> None:
+        if watcher.service == ALL and self._is_active(watcher):
+            batch = batch.without_lanes(watcher.only)
+        watcher.reader.send_changes(batch)
 
     def catch_up(self, watcher: Watcher) -> None:
         """Send a lagging watcher the changes that it missed while its buffer was full."""
@@ -378,7 +405,7 @@ class Watches:
         watcher.sent = until
         batch = ChangeBatch(until, latest, _among(rerouted, service))
         if latest or batch.rerouted:
-            watcher.reader.send_changes(batch if watcher.sees_by else batch.anonymous())
+            self._deliver(watcher, batch if watcher.sees_by else batch.anonymous())
         else:
             watcher.reader.send_bookmark(watcher.sent)
         if watcher.sent < self._catalog.revision:
@@ -402,6 +429,8 @@ class Watches:
         if only := watcher.only if watcher.service == ALL else [watcher.service]:
             by_name = {name: by_name[name] for name in only if name in by_name}
         records = Records(list(by_name), [each.rows for each in by_name.values()])
+        if not only and self._catalog.services.lanes and self._is_active(watcher):
+            records = records.only(lambda name: not is_lane(name))
         watcher.reader.send_snapshot(watcher.sent, records)
 
     def _size(self, service: str) -> int:

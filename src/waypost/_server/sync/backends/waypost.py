@@ -42,6 +42,7 @@ from waypost.model import (
     Query,
     Record,
     ServiceName,
+    is_lane,
     is_resolvable,
     validate_instance,
 )
@@ -204,7 +205,8 @@ class WaypostBackend(Backend):
         ]
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
-        validate_instance(copy.instance)
+        if is_lane(validate_instance(copy.instance).service):
+            raise Invalid("The name refers to a lane, and lanes are not synced.")
         return copy
 
     async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
