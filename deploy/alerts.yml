@@ -85,7 +85,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations: {summary: "The calls of one identity fail, but others succeed or the service is unknown.", runbook: "docs/how-to/runbook.md#waypostcallsdisputed"}
-      # Every node exports every rollout, so the next three rules combine the nodes that are not cut off.
+      # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
       - alert: WaypostRolloutRolledBack
         # The alert ends after 15 minutes, unless the failed version still has a share.
         expr: >-
@@ -106,6 +106,11 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations: {summary: "The rollout of {{ $labels.service }} {{ $labels.version }} cannot take its next step.", runbook: "docs/how-to/runbook.md#waypostrolloutstuck"}
+      - alert: WaypostRolloutHeld
+        expr: max by (job, service, version) (waypost_rollout_held unless on (job, instance) waypost_hears_majority == 0) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "Version {{ $labels.version }} of {{ $labels.service }} was deployed, but gets no calls.", runbook: "docs/how-to/runbook.md#waypostrolloutheld"}
       - alert: WaypostLeasesExpiring
         expr: max by (job) (waypost_problems{kind="LeasesExpiring"}) > 0
         labels: {severity: warning}

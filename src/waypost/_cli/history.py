@@ -128,7 +128,7 @@ def _split_cells(change: PastSplit) -> "tuple[Text, str]":
         whys.append(f"warning: {split.rollout.warning}")
     for role, names in witnesses_of(split).items():
         whys.append(f"{role.replace('_', ' ')}: {', '.join(names)}")
-    event = change.event if change.event in ("split", "cleanup") else "rollout"
+    event = change.event if change.event in ("split", "cleanup", "held") else "rollout"
     what = output.styled(event, "red" if change.event == "rolled_back" else "blue")
     return what, "; ".join(why.removesuffix(".") for why in whys if why)
 

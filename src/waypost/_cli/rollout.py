@@ -7,6 +7,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from click.core import ParameterSource
 from msgspec.structs import replace
 
 import waypost
@@ -195,13 +196,17 @@ async def start(
     command again follows the same rollout. The command waits through a pause, except with
     '--on-failure pause', because no deadline ends such a pause.
 
+    If 'waypost apply' has declared a plan for the service, that plan replaces the defaults.
+
     \b
     Exit codes: 0 completed, 5 rolled back or aborted, 6 paused with '--on-failure pause'.
     """
+    context = click.get_current_context()
+    source_of = context.get_parameter_source
+    given = {key: value for key, value in plan.items() if source_of(key) != ParameterSource.DEFAULT}
     try:
-        started = await registry.start_rollout(name, version, **plan)
+        started = await registry.start_rollout(name, version, **given)
     except Invalid as error:
-        context = click.get_current_context()
         for option in context.command.params:
             if option.name == error.field.removesuffix("_ms"):
                 raise click.BadParameter(error.message, context, option) from None

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, cast, get_args
+from typing import Any, Final, get_args
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -57,7 +57,7 @@ from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
-from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
+from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan, validate_values
 from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
 from waypost._protocol.unconfirmed import is_awaited
@@ -87,7 +87,6 @@ TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
 """The default lease, in seconds. See ``TTL_MS_DEFAULT``."""
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
 """The default grace period, in seconds. See ``GRACE_MS_DEFAULT``."""
-_PLAN: Final = RolloutPlan()
 
 
 class ResolveResult(msgspec.Struct, frozen=True, gc=False):
@@ -475,23 +474,24 @@ class Registry:
         service: ServiceName,
         version: str,
         *,
-        steps: Sequence[float] = _PLAN.steps,
-        hold: float = _PLAN.hold_ms / 1000,
+        steps: Sequence[float] | None = None,
+        hold: float | None = None,
         instances: int | None = None,
-        max_error_increase: float = _PLAN.max_error_increase,
-        max_slowdown: float = _PLAN.max_slowdown,
-        warm_up: float = _PLAN.warm_up_ms / 1000,
-        stall_timeout: float = _PLAN.stall_timeout_ms / 1000,
+        max_error_increase: float | None = None,
+        max_slowdown: float | None = None,
+        warm_up: float | None = None,
+        stall_timeout: float | None = None,
         deadline: float | None = None,
-        on_failure: RolloutFailureAction = _PLAN.on_failure,
-        witnesses: Sequence[str] = (),
-        check_url: str = "",
-        notify_url: str = "",
+        on_failure: RolloutFailureAction | None = None,
+        witnesses: Sequence[str] | None = None,
+        check_url: str | None = None,
+        notify_url: str | None = None,
     ) -> RolloutStatus:
         """Start moving a service's calls to a new version, in steps.
 
         The registry runs the rollout, so it outlives this client. Repeating the call during the
-        rollout has no effect. Durations are in seconds.
+        rollout has no effect. Durations are in seconds. An argument that is None has the value of
+        the service's declared plan, or else the default of ``waypost rollout``.
 
         Args:
             service: The service name.
@@ -522,26 +522,31 @@ class Registry:
             Unavailable: The registry did not respond in time.
         """
         validate_types(version=version)
-        plan = RolloutPlan(
-            steps=cast("tuple[float, ...]", steps),
-            hold_ms=validate_duration_ms("hold", hold),
-            instances=0 if instances is None else instances,
-            max_error_increase=max_error_increase,
-            max_slowdown=max_slowdown,
-            warm_up_ms=validate_duration_ms("warm_up", warm_up),
-            stall_timeout_ms=validate_duration_ms("stall_timeout", stall_timeout),
-            # In a plan, 0 stands for the default.
-            deadline_ms=0 if deadline is None else validate_duration_ms("deadline", deadline) or 1,
-            on_failure=on_failure,
-            witnesses=cast("tuple[str, ...]", witnesses),
-            check_url=check_url,
-            notify_url=notify_url,
-        )
+        values: dict[str, Any] = {
+            "steps": steps,
+            "instances": instances,
+            "max_error_increase": max_error_increase,
+            "max_slowdown": max_slowdown,
+            "on_failure": on_failure,
+            "witnesses": witnesses,
+            "check_url": check_url,
+            "notify_url": notify_url,
+        }
+        given = {name: value for name, value in values.items() if value is not None}
+        durations = {"hold": hold, "warm_up": warm_up, "stall_timeout": stall_timeout}
+        for name, seconds in durations.items():
+            if seconds is not None:
+                given[f"{name}_ms"] = validate_duration_ms(name, seconds)
+        if deadline is not None:  # In a plan, 0 stands for the default.
+            given["deadline_ms"] = validate_duration_ms("deadline", deadline) or 1
+        omitted = tuple(name for name in RolloutPlan.__struct_fields__ if name not in given)
         try:
-            validate_plan(plan)
+            validate_values(plan := RolloutPlan(**given))
+            return await self._core.rollout(
+                RolloutRequest(service, "start", version, plan, omitted)
+            )
         except Invalid as error:
             raise Invalid(error.message, field=error.field.removesuffix("_ms")) from None
-        return await self._core.rollout(RolloutRequest(service, "start", version, plan))
 
     async def wait_for_rollout(self, rollout: RolloutStatus | ServiceName) -> RolloutStatus:
         """Wait until a rollout has ended, which its deadline ensures.

@@ -64,6 +64,7 @@ class PastSplit(msgspec.Struct, frozen=True):
     ``split``: an operator set or removed the shares. ``waiting``: a rollout has no share yet,
     because it lacks instances. ``returning``: an old version that had shrunk has regained calls
     or instances. ``cleanup``: the shares of an ended rollout were removed for other versions.
+    ``held``: a version was deployed, but gets neither calls nor an automatic rollout.
     """
     why: str
     """A description of the rollout's step and state, or "" if an operator set the shares."""

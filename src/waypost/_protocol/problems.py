@@ -30,6 +30,7 @@ KINDS: Final = (
     "RolloutRolledBack",
     "RolloutPaused",
     "RolloutStuck",
+    "RolloutHeld",
     "LeasesExpiring",
     "EvictionPaused",
     "AgentDown",

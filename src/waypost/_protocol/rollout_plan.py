@@ -113,8 +113,8 @@ _RANGES: Final = {
 """The valid values of each field, in words that fit the commands as well as the APIs."""
 
 
-def validate_plan(plan: RolloutPlan) -> None:
-    """Raise ``Invalid`` if a plan has a value out of range, or cannot complete in time."""
+def validate_values(plan: RolloutPlan) -> None:
+    """Raise ``Invalid`` if a plan has a value that is wrong, whatever the other values are."""
     for field in msgspec.structs.fields(RolloutPlan):
         try:
             msgspec.convert(getattr(plan, field.name), field.type)
@@ -128,6 +128,11 @@ def validate_plan(plan: RolloutPlan) -> None:
             "Use steps such as 1, 10, 50 and 100.",
             field="steps",
         )
+
+
+def validate_plan(plan: RolloutPlan) -> None:
+    """Raise ``Invalid`` if a plan has a value out of range, or cannot complete in time."""
+    validate_values(plan)
     if plan.allowed_ms <= _shortest_ms(plan):
         raise Invalid(
             f"The holds and the warm-up take {_shortest_ms(plan) / 1000:g} s, which does not fit "

@@ -20,6 +20,8 @@ class RolloutRequest(msgspec.Struct, frozen=True, array_like=True):
     action: RolloutAction
     version: str = ""
     plan: RolloutPlan = RolloutPlan()
+    omitted: tuple[str, ...] = ()
+    """The fields of ``plan`` whose values come from the service's declaration instead."""
 
 
 class VersionFigures(msgspec.Struct, frozen=True):

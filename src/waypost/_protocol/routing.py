@@ -22,7 +22,7 @@ _SUM_TOLERANCE: Final = 0.011
 RolloutState = Literal["running", "paused", "completed", "rolled_back", "aborted"]
 """The state of a rollout. The last three states are final."""
 ACTIVE_STATES: Final = ("running", "paused")
-SplitEvent = Literal[RolloutState, "split", "waiting", "returning", "cleanup"]
+SplitEvent = Literal[RolloutState, "split", "waiting", "returning", "cleanup", "held"]
 """A kind of change to a rule. See ``PastSplit.event``."""
 
 
@@ -84,6 +84,8 @@ class RoutingRule(msgspec.Struct, frozen=True):
     """The rollout that set the shares, or None if an operator set them."""
     revision: Revision = 0
     """The revision at which the rule was stored."""
+    held: tuple[str, ...] = ()
+    """The versions that were deployed, but get neither calls nor an automatic rollout."""
 
     def for_history(self) -> "RoutingRule":
         """Return the rule without the URLs, which may hold secrets, the callers and the origin."""
@@ -103,6 +105,13 @@ class RoutingRule(msgspec.Struct, frozen=True):
     def has_shares(self) -> bool:
         """Whether any version has a share. Otherwise, the unlisted versions receive the calls."""
         return any(self.shares.values())
+
+    @property
+    def versions_in_use(self) -> set[str]:
+        """The versions that have a share or an active rollout."""
+        versions = {version for version, share in self.shares.items() if share}
+        rollout = self.rollout
+        return versions | {rollout.version} if rollout and rollout.is_active else versions
 
     @property
     def shielded_tenant(self) -> str:
@@ -208,6 +217,15 @@ def rollout_text(rule: RoutingRule | Split) -> str:
     if event == "running" and plan.steps[rollout.step] == 100:
         step += f", which is held at {plan.share_at(rollout.step):g}% before 100%"
     return f"{name}, {state} {step}" + (f": {rollout.why}" if rollout.why else "")
+
+
+def held_text(service: ServiceName, versions: Collection[str]) -> str:
+    """Describe the held versions of a service, and the fix."""
+    names = ", ".join(version or "(none)" for version in versions)
+    return (
+        f"Version {names} of {service} was deployed, but gets no calls. Unless it is waiting for "
+        f"another rollout, run 'waypost rollout {service} --to VERSION', set a split, or stop it."
+    )
 
 
 def witnesses_of(rule: RoutingRule | Split) -> dict[str, tuple[str, ...]]:

@@ -370,6 +370,19 @@ def let_a_rollout_wait(lab: Lab) -> Iterator[NodeProcess]:
     assert lab.run(node, "rollout", "abort", "orders")[0] == 0
 
 
+@causes("RolloutHeld", "warning")
+def deploy_without_a_version(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    lab.register(node, "orders", version="1")
+    (path := lab.folder / "waypost.toml").write_text(
+        '[services.orders]\nrollout = { stall_timeout = "1s", automatic = true }'
+    )
+    assert lab.run(node, "apply", str(path))[0] == 0
+    lab.register(node, "orders", "unversioned")
+    yield node
+    lab.request(node, "DELETE", "/api/v1/services/orders/instances/unversioned").raise_for_status()
+
+
 @causes("LeasesExpiring", "warning")
 def abandon_leases(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()

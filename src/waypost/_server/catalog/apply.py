@@ -74,6 +74,7 @@ from waypost._server.catalog import (
     lock_sessions,
     nodes,
     overrides,
+    releases,
     restores,
     routing,
     transactions,
@@ -113,6 +114,8 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     if had_lanes or catalog.services.lanes:
         lanes.announce_changed_lanes(catalog)
     if entry.changes:
+        if catalog.releases:
+            releases.hold_new_versions(catalog)
         catalog.history.add(entry, entry.services() if applied.rerouted else applied.changed)
     if catalog.owners.owned:
         release_what_ended(catalog)

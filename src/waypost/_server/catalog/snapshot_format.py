@@ -37,6 +37,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     38 Declared [38, [[service, declaration], ...]]
     39 Namespaces [39, [[namespace, declaration], ...]]
     45 Sources  [45, [[[kind, name], source], ...]]
+    46 Releases [46, [[service, past versions], ...]]
 
 The frames appear in this order:
 
@@ -86,6 +87,7 @@ from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.tables.nodes import Arrivals
 from waypost._server.catalog.tables.overrides import Layer
 from waypost._server.catalog.tables.ownership import Resource, Share
+from waypost._server.catalog.tables.releases import Releases
 from waypost._server.catalog.tables.routing import RuleChange, RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
@@ -234,6 +236,10 @@ class _Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
     rows: list[tuple[EntryKey, Source]]
 
 
+class _Releases(msgspec.Struct, frozen=True, array_like=True, tag=46, gc=False):
+    rows: list[tuple[ServiceName, Releases]]
+
+
 class _Restored(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
     rows: list[tuple[str, int]]
 
@@ -312,6 +318,7 @@ _TableFrame = (
     | _Declared
     | _Namespaces
     | _Sources
+    | _Releases
     | _Restored
 )
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
@@ -420,7 +427,8 @@ def _captured(
     declared = catalog.declarations.services.copy()
     namespaces = catalog.declarations.namespaces.copy()
     sources = catalog.declarations.sources.copy()
-    table_rows += len(declared) + len(namespaces) + len(sources)
+    releases = catalog.releases.copy()
+    table_rows += len(declared) + len(namespaces) + len(sources) + len(releases)
     head = _SnapshotHead(
         MAGIC,
         FORMAT,
@@ -454,6 +462,7 @@ def _captured(
         map(_Declared, _batches(declared.items(), _CHECKED_PER_FRAME)),
         map(_Namespaces, _batches(namespaces.items())),
         map(_Sources, _batches(sources.items())),
+        map(_Releases, _batches(releases.items(), _CHECKED_PER_FRAME)),
         map(_Restored, _batches(restores)),
         _rerouted_frames(catalog.rule_history) if with_history else (),
         _history_frames(catalog.history) if with_history else (),
@@ -829,6 +838,8 @@ class _Loader:
                 self._catalog.declarations.namespaces.update(payload.rows)
             case _Sources():
                 self._catalog.declarations.sources.update(payload.rows)
+            case _Releases():
+                self._catalog.releases.update(payload.rows)
             case _Restored():
                 for row in payload.rows:
                     self._catalog.restored_as, self._catalog.restored_ms = row

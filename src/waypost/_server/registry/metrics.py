@@ -245,6 +245,12 @@ GROUPS: Final = {
             ("service", "version"),
         ),
         Definition(
+            "waypost_rollout_held",
+            "gauge",
+            "1 for a version that was deployed, but gets neither calls nor an automatic rollout.",
+            ("service", "version"),
+        ),
+        Definition(
             "waypost_rollout_warning",
             "gauge",
             "1 if the status has a warning, such as a shrunken old version, otherwise 0.",

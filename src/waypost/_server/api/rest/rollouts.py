@@ -7,13 +7,17 @@ import msgspec
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutRequest
 from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.requests import read_body
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import json_response
 from waypost.model._limits import TEXT_CHARS_MAX
 
 
 class RolloutBody(RolloutPlan, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The new version, and the steps and limits of its rollout."""
+    """The new version, and the steps and limits of its rollout.
+
+    An omitted field has the value of the service's declared plan, if there is one.
+    """
 
     version: Annotated[str, msgspec.Meta(min_length=1, max_length=TEXT_CHARS_MAX)]
     """The version to roll out."""
@@ -35,7 +39,9 @@ async def get_rollout(call: Call) -> Response:
 
 async def start_rollout(call: Call, body: RolloutBody) -> Response:
     plan = RolloutPlan(**{name: getattr(body, name) for name in RolloutPlan.__struct_fields__})
-    return await _respond(call, RolloutRequest(call.service, "start", body.version, plan))
+    given = msgspec.json.decode(await read_body(call.request), type=dict[str, msgspec.Raw])
+    omitted = tuple(name for name in RolloutPlan.__struct_fields__ if name not in given)
+    return await _respond(call, RolloutRequest(call.service, "start", body.version, plan, omitted))
 
 
 async def control_rollout(call: Call, body: ActionBody) -> Response:

@@ -1,6 +1,7 @@
 """Store the declared services and namespaces."""
 
 from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, Source
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost.model import ServiceName, namespace_of
 
 
@@ -14,6 +15,19 @@ class DeclarationTable:
         self.namespaces: dict[str, DeclaredNamespace] = {}
         self.sources: dict[EntryKey, Source] = {}
         """The source of each declaration, and of the identities and trust rules that have one."""
+
+    def is_automatic(self, name: ServiceName) -> bool:
+        """Return True if the registry rolls out the new versions of a service by itself."""
+        return (service := self.services.get(name)) is not None and service.automatic
+
+    def has_rollouts(self, name: ServiceName) -> bool:
+        """Return True if a service declares a plan or automatic rollouts."""
+        service = self.services.get(name)
+        return service is not None and (service.automatic or service.rollout is not None)
+
+    def plan_of(self, name: ServiceName) -> RolloutPlan:
+        """Return the declared plan of a service, or else the default plan."""
+        return ((service := self.services.get(name)) and service.rollout) or RolloutPlan()
 
     def allows_lanes(self, name: ServiceName) -> bool:
         """Return True if a service, or otherwise its namespace, enables lanes."""

@@ -8,9 +8,11 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
+from msgspec.structs import replace
+
 from waypost._protocol.diagnostics import LIMIT_MAX, PastChange, PastChanges, PastService, PastSplit
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.routing import RoutingRule, event_of, rollout_text, split_of
+from waypost._protocol.routing import RoutingRule, event_of, held_text, rollout_text, split_of
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
@@ -84,6 +86,11 @@ async def with_splits(
             who = (author.name, author.address) if with_names else ("", "")
             split = split_of(service, change.rule, with_names=with_names)
             event, why = event_of(split), rollout_text(split)
+            if change.held:
+                split = replace(split, rollout=None)
+                event, why = "held", held_text(service, change.held)
+            elif author.is_node and split.rollout is None and any(split.shares.values()):
+                why = "no other version had a share and a usable instance"
             splits.append(
                 PastSplit(revision, change.time_ms, author.protocol, *who, split, event, why)
             )

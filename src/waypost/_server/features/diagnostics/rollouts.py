@@ -11,6 +11,7 @@ from typing import Final, get_args
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.routing import RolloutState, RoutingRule
 from waypost._server.catalog.tables.ownership import ROUTING
+from waypost._server.catalog.tables.releases import Releases
 from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.transitions import is_returning
@@ -33,6 +34,7 @@ _MESSAGES: Final = {
     "RolloutRolledBack": "The rollout of {} was rolled back.",
     "RolloutPaused": "The rollout of {} is paused.",
     "RolloutStuck": "The rollout of {} cannot take its next step.",
+    "RolloutHeld": "A version of {} was deployed, but gets no calls.",
 }
 
 
@@ -50,6 +52,24 @@ def _problem_of(rule: RoutingRule, now_ms: int) -> str:
     return "RolloutPaused" if rollout.state == "paused" else ""
 
 
+def _earlier_rollback(releases: Releases | None, rule: RoutingRule, now_ms: int) -> str:
+    """Return a version that was rolled back recently, and whose rollout the rule no longer has.
+
+    The registry may replace a rollout at once, before any alert has reported its rollback.
+    """
+    if releases is None or now_ms - releases.rolled_back_ms >= RECENT_MS:
+        return ""
+    is_current = rule.rollout is not None and rule.rollout.version == releases.rolled_back
+    return "" if is_current else releases.rolled_back
+
+
+def _problems_of(node: Node, service: ServiceName, rule: RoutingRule, now_ms: int) -> set[str]:
+    kinds = {_problem_of(rule, now_ms), "RolloutHeld" if rule.held else ""}
+    if _earlier_rollback(node.catalog.releases.get(service), rule, now_ms):
+        kinds.add("RolloutRolledBack")
+    return kinds - {""}
+
+
 class RolloutSurvey:
     """The rollouts that needed attention at the latest ``update``."""
 
@@ -62,7 +82,7 @@ class RolloutSurvey:
         node, found = self._node, dict[str, list[ServiceName]]()
         now_ms = node.writes.cluster_ms(node.clock())
         for service, rule in list(node.catalog.routing_rules.items()):
-            if kind := _problem_of(rule, now_ms):
+            for kind in sorted(_problems_of(node, service, rule, now_ms)):
                 found.setdefault(kind, []).append(service)
             yield
         self._services = found
@@ -73,25 +93,36 @@ class RolloutSurvey:
         for kind, services in self._services.items():
             if names := sorted(filter(shows, services)):
                 message = _MESSAGES[kind].format(listed(names))
-                fix = "Run 'waypost rollout status NAME' to see why."
+                fix = "Run 'waypost history NAME' or 'waypost rollout status NAME' to see why."
                 yield NodeProblem(kind, "warning", f"{message} {fix}")
 
 
 async def rollout_metrics(node: Node, controller: RolloutController, shows: Shows) -> list[Metric]:
     """Return the metrics of the latest rollouts of the services that the reader may see."""
     now_ms, owners = controller.now_ms, node.catalog.owners
-    ranked = sorted(
-        [
-            (not (rollout.is_active or _problem_of(rule, now_ms)), -rollout.since_ms, service)
-            async for service, rule in cooperatively(list(node.catalog.routing_rules.items()))
-            if (rollout := rule.rollout) is not None and shows(service)
-        ]
-    )
+    ranked = list[tuple[bool, int, ServiceName]]()
+    async for service, rule in cooperatively(list(node.catalog.routing_rules.items())):
+        rollout, has_problem = rule.rollout, bool(_problems_of(node, service, rule, now_ms))
+        if (rollout or has_problem) and shows(service):
+            is_urgent = has_problem or (rollout is not None and rollout.is_active)
+            ranked.append((not is_urgent, -rollout.since_ms if rollout else -now_ms, service))
+    ranked.sort()
     services = in_turns((each[-1] for each in ranked), lambda it: owners.owner_of((ROUTING, it)))
     samples = defaultdict[str, Samples](list)
     async for service in cooperatively(services[:SERVICES_MAX]):
         current = node.catalog.routing_rules.get(service)
-        if current is None or current.rollout is None:
+        if current is None:
+            continue
+        samples["waypost_rollout_held"] += (
+            ({"service": service, "version": version}, 1.0) for version in current.held
+        )
+        releases = node.catalog.releases.get(service)
+        if releases and (version := _earlier_rollback(releases, current, now_ms)):
+            labels = {"service": service, "version": version}
+            age_s = max(0, now_ms - releases.rolled_back_ms) // 1000
+            samples["waypost_rollout_state"].append((labels | {"state": "rolled_back"}, 1.0))
+            samples["waypost_rollout_change_age_seconds"].append((labels, float(age_s)))
+        if current.rollout is None:
             continue
         status = controller.status(service, current)
         labels = {"service": service, "version": status.version}
@@ -109,4 +140,4 @@ async def rollout_metrics(node: Node, controller: RolloutController, shows: Show
         }
         for name, value in gauges.items():
             samples[name].append((labels, float(value)))
-    return [metric(name, each) for name, each in samples.items()]
+    return [metric(name, each) for name, each in samples.items() if each]

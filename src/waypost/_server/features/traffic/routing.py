@@ -92,9 +92,10 @@ async def take_listed(items: Iterable[_T]) -> tuple[list[_T], bool]:
 
 def validate_split(command: SetRouting) -> None:
     """Raise ``Invalid`` unless a native client may send this command."""
-    if command.cas is not None or (command.rule is not None and command.rule.rollout is not None):
+    rule = command.rule
+    if command.cas is not None or (rule is not None and (rule.rollout is not None or rule.held)):
         raise Invalid(
-            "A client can only set or remove shares. Omit 'rollout' and 'cas'.",
+            "A client can only set or remove shares. Omit 'rollout', 'held' and 'cas'.",
             field="rule",
         )
     if command.rule is not None:

@@ -130,7 +130,7 @@ function marksOf({ deployments, splits }, toneOf) {
     const isStep = ["waiting", "running", "returning"].includes(event);
     return {
       time: time_ms / 1000,
-      tone: isStep || ["split", "cleanup"].includes(event) ? "soft" : event,
+      tone: isStep || ["split", "cleanup", "held"].includes(event) ? "soft" : event,
       label: isStep ? `${split.shares[split.rollout.version]}%` : stateWord(event),
       text: splitText(split),
     };

@@ -19,6 +19,7 @@ const STATES = {
   waiting: "等待实例",
   returning: "切回中",
   cleanup: "已清理",
+  held: "未放量",
   split: "分流",
   lost: "已丢失",
   alive: "在线",

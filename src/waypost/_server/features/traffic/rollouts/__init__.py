@@ -8,5 +8,6 @@ node. ``external_checks`` and ``notifications`` call the webhooks. The rest perf
 - ``witnesses`` decides whose reports count.
 - ``comparison`` compares the versions for one reporter, with the statistics in ``evidence``.
 - ``verdicts`` describes the decisions.
+- ``start`` builds the first rule, and ``automatic`` chooses the version if no operator does.
 - ``cleanup`` updates the rule after the rollout has ended.
 """

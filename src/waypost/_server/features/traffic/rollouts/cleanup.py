@@ -4,6 +4,8 @@ The rule keeps its shares, so a later version receives no calls until it is roll
 user may also replace the instances without a rollout. The shares would then send all calls to the
 last instance of the replaced version, and later to any forgotten one. They are therefore removed
 once other versions take over. The shares of 0 remain, so those versions stay the last resort.
+
+A service that rolls out automatically keeps its shares, because they hold the next version back.
 """
 
 from collections import Counter
@@ -31,7 +33,9 @@ class Cleanup:
         self._reverted_ms: int | None = None
         """The time since which only replaced versions have usable instances."""
 
-    def decide(self, rule: RoutingRule, usable: Counter[str], now_ms: int) -> RoutingRule | None:
+    def decide(
+        self, rule: RoutingRule, usable: Counter[str], now_ms: int, *, keeps_shares: bool = False
+    ) -> RoutingRule | None:
         """Return the rule that should replace the current one, or None to keep it."""
         rollout = rule.rollout
         assert rollout is not None
@@ -42,6 +46,8 @@ class Cleanup:
             return returned if returned.shares[rollout.version] < share else None
         if rollout.warning and count_of(rollout.baseline, usable) >= rollout.old_instances:
             return _adjusted(rule, rule.shares)
+        if keeps_shares:
+            return None
         retired = {version: 0.0 for version, share in rule.shares.items() if not share}
         shared = count_of(rule.shares.keys() - retired, usable)
         unlisted = count_of(usable.keys() - rule.shares.keys(), usable)

@@ -7,7 +7,7 @@ on the rule's revision, so it cannot undo an operator's request or the write of 
 
 import asyncio
 import logging
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextvars import Context
 from functools import partial
@@ -15,18 +15,20 @@ from typing import Final, NamedTuple
 
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import ANYONE
-from waypost._protocol.rollouts import RolloutStatus
+from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
-from waypost._protocol.traffic import InstanceCounts, TrafficSource
+from waypost._protocol.traffic import REPORT_S, InstanceCounts, TrafficSource
 from waypost._server.catalog.permissions import may
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.reports import Traffic
+from waypost._server.features.traffic.rollouts.automatic import Automatic
 from waypost._server.features.traffic.rollouts.cleanup import Cleanup
 from waypost._server.features.traffic.rollouts.external_checks import ExternalChecks
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
+from waypost._server.features.traffic.rollouts.start import declared_origin, started
 from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.node import Node
@@ -40,13 +42,15 @@ log = logging.getLogger("waypost.server")
 
 DECIDE_NS: Final = 1_000_000_000
 """The interval between decisions. Reports from other nodes arrive at about the same interval."""
+LISTEN_NS: Final = round(2 * REPORT_S * 1e9)
+"""How long a node that has just started waits to learn a service's callers, who are witnesses."""
 
 
 class _Ended(NamedTuple):
     cleanup: Cleanup
     revision: Revision | None
-    usable: Counter[str]
-    """The usable instances of each version at ``revision``."""
+    fleet: Fleet
+    """The instances at ``revision``."""
 
 
 class RolloutController:
@@ -61,6 +65,8 @@ class RolloutController:
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
         """The instances of each service with an active rollout, and their revision."""
         self._ended: dict[ServiceName, _Ended] = {}
+        self._automatic = defaultdict[ServiceName, Automatic](Automatic)
+        self._traffic, self._informed_ns = traffic.store, node.clock() + LISTEN_NS
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
         self._due_ns: int | None = 0
         """The time of the next decisions, or None while they are being queued."""
@@ -138,7 +144,7 @@ class RolloutController:
     def _decide_all(self) -> Iterator[None]:
         """Begin a round of decisions for each tenant, so that no tenant delays another's."""
         catalog, services = self._node.catalog, defaultdict[str, list[ServiceName]](list)
-        for service in [*(catalog.routing_rules | self._active | self._ended)]:
+        for service in [*(catalog.routing_rules | self._active | self._ended | self._automatic)]:
             yield
             services[tenant_of(catalog.owners.owner_of((ROUTING, service)))].append(service)
         for tenant in services.keys() - self._deciding:
@@ -151,6 +157,8 @@ class RolloutController:
         try:
             for service in services:
                 yield
+                if not self._is_automatic(service):
+                    self._automatic.pop(service, None)
                 if (progress := self._progress_of(service)) is not None:
                     self._ended.pop(service, None)
                     yield from self._decide(service, progress)
@@ -165,20 +173,58 @@ class RolloutController:
             scanned = revision, (yield from self.scan(service))
         if self._progress_of(service) is progress:
             self._fleets[service] = scanned
-            self._write(service, progress.decide(self.now_ms, scanned[1]))
+            fleet = scanned[1]
+            self._write(service, progress.decide(self.now_ms, fleet) or self._held(service, fleet))
             self._checks.call_if_due(service, progress)
 
     def _clean_up(self, service: ServiceName) -> Steps[None]:
         node, ended = self._node, self._ended.pop(service, None)
         rule = node.catalog.routing_rules.get(service)
         revision = node.catalog.service_revision(service)
-        if rule is None or rule.rollout is None or not (rule.shares and node.is_coordinator):
+        if rule is None or not node.is_coordinator:
+            return
+        if not (self._is_automatic(service) or (rule.rollout and rule.shares)):
             return
         if ended is None or ended.revision != revision:
             fleet = yield from self.scan(service)
-            ended = _Ended(Cleanup() if ended is None else ended.cleanup, revision, fleet.usable)
+            ended = _Ended(Cleanup() if ended is None else ended.cleanup, revision, fleet)
         self._ended[service] = ended
-        self._write(service, ended.cleanup.decide(rule, ended.usable, self.now_ms))
+        if node.catalog.routing_rules.get(service) is not rule:
+            return
+        fleet, is_automatic, changed = ended.fleet, self._is_automatic(service), None
+        if rule.rollout is not None:
+            cleanup = ended.cleanup
+            changed = cleanup.decide(rule, fleet.usable, self.now_ms, keeps_shares=is_automatic)
+        if changed is None and is_automatic:
+            releases = node.catalog.releases[service]
+            start = partial(self._start, service, rule, fleet)
+            changed = self._automatic[service].next_rule(rule, releases, fleet, self.now_ms, start)
+        self._write(service, changed or self._held(service, fleet))
+
+    def _is_automatic(self, service: ServiceName) -> bool:
+        """Return True if this node makes the decisions for a service's automatic rollouts."""
+        return self._node.is_coordinator and self._node.catalog.declarations.is_automatic(service)
+
+    def _start(
+        self, service: ServiceName, rule: RoutingRule, fleet: Fleet, version: str
+    ) -> RoutingRule | None:
+        """Return the rule that starts an automatic rollout, unless it would lack the reports."""
+        node, store = self._node, self._traffic
+        is_informed = store.callers_of(service) or node.clock() >= self._informed_ns
+        if not (node.settings.collects_traffic and is_informed):
+            return None
+        plan = node.catalog.declarations.plan_of(service)
+        origin = declared_origin(node.catalog.releases[service])
+        request = RolloutRequest(service, "start", version, plan)
+        return started(request, rule, fleet, store, origin, self.now_ms)
+
+    def _held(self, service: ServiceName, fleet: Fleet) -> RoutingRule | None:
+        """Return the current rule with other held versions, or None if they have not changed."""
+        catalog = self._node.catalog
+        if not self._is_automatic(service) or (rule := catalog.routing_rules.get(service)) is None:
+            return None
+        releases, plan = catalog.releases[service], catalog.declarations.plan_of(service)
+        return self._automatic[service].with_held(rule, releases, plan, fleet, self.now_ms)
 
     def _write(self, service: ServiceName, rule: RoutingRule | None) -> None:
         node = self._node
@@ -189,14 +235,14 @@ class RolloutController:
             )
 
     async def _store(self, service: ServiceName, rule: RoutingRule) -> None:
-        assert rule.rollout is not None
-        was_active = service in self._active
+        before = self._node.catalog.routing_rules.get(service)
+        was_active = service in self._active and before and before.rollout != rule.rollout
         try:
             await self._routing.write(service, rule, rule.revision)
         except WaypostError as error:  # The next decision is made on the current rule.
             log.warning("Cannot update the rollout of %s: %s", service, error)
         else:
-            if was_active and rule.rollout.state in ("rolled_back", "paused"):
+            if was_active and rule.rollout and rule.rollout.state in ("rolled_back", "paused"):
                 state = rule.rollout.state.replace("_", " ")
                 log.warning("The rollout of %s was %s. %s", service, state, rule.rollout.why)
         finally:

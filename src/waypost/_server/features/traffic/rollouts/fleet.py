@@ -43,6 +43,10 @@ class Fleet:
         self.members: dict[InstanceId, _Member] = {}
         self.usable, self.healthy = Counter[str](), Counter[str]()
         """The instances of each version that can receive calls, and those that are not suspect."""
+        self.arrivals: dict[str, int] = {}
+        """The lowest incarnation of each version's instances, apart from the draining ones."""
+        self.usable_since_ms: dict[str, int] = {}
+        """The latest cluster time at which an instance of each version became usable."""
         self._zones = defaultdict[str, set[str]](set)
         self.add(records)
 
@@ -54,7 +58,12 @@ class Fleet:
             self.members[instance.id] = _Member(
                 version, zone, instance.incarnation, is_usable, record.suspect, is_critical
             )
+            if record.health != "draining":
+                first = self.arrivals.get(version, instance.incarnation)
+                self.arrivals[version] = min(first, instance.incarnation)
             if is_usable:
+                since_ms = self.usable_since_ms.get(version, 0)
+                self.usable_since_ms[version] = max(since_ms, record.since_ms)
                 self.usable[version] += 1
                 self.healthy[version] += not record.suspect
                 self._zones[version].add(zone)

@@ -1,4 +1,4 @@
-"""Send each change of a rollout's step or state to its webhook.
+"""Send each change of a rollout's step or state, and each held version, to a webhook.
 
 Every node derives the notifications from the log, so the author of a change does not matter, and a
 delivery never delays a rollout. Only the coordinator sends them, one at a time for each service. It
@@ -18,9 +18,10 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._protocol.routing import Rollout, RoutingRule, step_text
+from waypost._protocol.routing import Rollout, RoutingRule, held_text, step_text
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
+from waypost._server.features.traffic.rollouts.start import declared_origin
 from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
@@ -43,7 +44,9 @@ REQUESTS_MAX: Final = 64
 _REVIEW_NS: Final = 1_000_000_000
 """How often the queues are checked for expiry and for a new coordinator, which is not urgent."""
 
-_Event = Literal["started", "step", "paused", "resumed", "completed", "rolled_back", "aborted"]
+_Event = Literal[
+    "started", "step", "paused", "resumed", "completed", "rolled_back", "aborted", "held"
+]
 _PHRASES: Final[dict[_Event, str]] = {
     "started": "has started",
     "step": "has begun a step",
@@ -52,6 +55,7 @@ _PHRASES: Final[dict[_Event, str]] = {
     "completed": "has completed",
     "rolled_back": "was rolled back",
     "aborted": "was aborted",
+    "held": "holds a version back",
 }
 _encode: Final = msgspec.msgpack.encode
 _decode_finished: Final = msgspec.msgpack.Decoder(tuple[ServiceName, Revision]).decode
@@ -60,10 +64,14 @@ _decode_finished: Final = msgspec.msgpack.Decoder(tuple[ServiceName, Revision]).
 class _Notification(NamedTuple):
     event: _Event
     rule: RoutingRule
-    rollout: Rollout
+    url: str
+    origin: str
+    at_ms: int
     account: str
     is_inherited: bool
     """Whether another coordinator may have sent it."""
+    held: tuple[str, ...] = ()
+    """The versions that the event "held" is about."""
 
 
 class _Outbox:
@@ -85,6 +93,7 @@ class Notifications:
         self._channel = node.peers.channel("rollout-notified", self._exchange_finished)
         self._latest: dict[ServiceName, Rollout] = {}
         """The current rollouts that have a webhook."""
+        self._held: dict[ServiceName, tuple[str, ...]] = {}
         self._outboxes: dict[ServiceName, _Outbox] = {}
         self._queued, self._slots = SharedLimit(QUEUED_MAX), Slots(SharedLimit(REQUESTS_MAX))
         self._results = Counter(delivered=0, failed=0)
@@ -112,16 +121,26 @@ class Notifications:
         catalog = self._node.catalog
         for service in services:
             rule, before = catalog.routing_rules.get(service), self._latest.pop(service, None)
-            if rule is None or (rollout := rule.rollout) is None or not rollout.plan.notify_url:
+            was_held = self._held.pop(service, ())
+            if rule is None:
                 continue
-            self._latest[service] = rollout
-            if (event := _transition(before, rollout)) and not self._is_expired(rollout):
-                account = catalog.owners.owner_of((ROUTING, service))
-                is_inherited = is_starting or not self._is_sender
-                self._add(service, _Notification(event, rule, rollout, account, is_inherited))
+            account = catalog.owners.owner_of((ROUTING, service))
+            sender = account, is_starting or not self._is_sender
+            if (rollout := rule.rollout) is not None and (url := rollout.plan.notify_url):
+                self._latest[service], at_ms = rollout, rollout.since_ms
+                if (event := _transition(before, rollout)) and not self._is_expired(at_ms):
+                    target = url, rollout.origin
+                    self._add(service, _Notification(event, rule, *target, at_ms, *sender))
+            if rule.held:
+                self._held[service] = rule.held
+                held = tuple(version for version in rule.held if version not in was_held)
+                url = catalog.declarations.plan_of(service).notify_url
+                if held and url and not is_starting:
+                    target, at_ms = (url, declared_origin(catalog.releases[service])), self._now_ms
+                    self._add(service, _Notification("held", rule, *target, at_ms, *sender, held))
 
-    def _is_expired(self, rollout: Rollout) -> bool:
-        return self._now_ms - rollout.since_ms > RETAINED_MS
+    def _is_expired(self, at_ms: int) -> bool:
+        return self._now_ms - at_ms > RETAINED_MS
 
     def _outbox_of(self, service: ServiceName) -> _Outbox:
         outbox = self._outboxes.setdefault(service, _Outbox())
@@ -186,7 +205,7 @@ class Notifications:
         self, service: ServiceName, outbox: _Outbox, notification: _Notification
     ) -> str | None:
         """Return "" after a delivery, the last failure, or None if this node must not send it."""
-        rollout, body = notification.rollout, _body_of(service, notification)
+        body = _body_of(service, notification)
         ACCOUNT.set(notification.account)
         failure = ""
         for delay_s in (0, *RETRY_DELAYS_S):
@@ -194,9 +213,9 @@ class Notifications:
             async with self._slots.hold(notification.account):
                 if not (self._is_sender and outbox.queue and outbox.queue[0] is notification):
                     return None
-                if self._is_expired(rollout):
+                if self._is_expired(notification.at_ms):
                     return failure or "It has waited too long."
-                failure = await self._webhooks.post(rollout.plan.notify_url, rollout.origin, body)
+                failure = await self._webhooks.post(notification.url, notification.origin, body)
             if not failure:
                 break
         return failure
@@ -237,7 +256,15 @@ def _transition(before: Rollout | None, rollout: Rollout) -> _Event | None:
 
 
 def _body_of(service: ServiceName, notification: _Notification) -> bytes:
-    event, rule, rollout, _, _ = notification
+    event, rule, held = notification.event, notification.rule, notification.held
+    if event == "held":
+        about = {"service": service, "versions": held}
+        text = held_text(service, held)
+        return msgspec.json.encode(
+            {"text": text, "event": event, "revision": rule.revision} | about
+        )
+    rollout = rule.rollout
+    assert rollout is not None
     status = status_of(service, rule, rollout.since_ms).anonymous()
     text = (
         f"The rollout of {service} {rollout.version} {_PHRASES[event]}. The version has "

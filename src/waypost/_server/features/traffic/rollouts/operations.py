@@ -7,26 +7,21 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from waypost._protocol.commands import SetRouting
-from waypost._protocol.identities import ANYONE
-from waypost._protocol.preference import tier_of, tiers_of
 from waypost._protocol.rollout_plan import validate_plan
 from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
-from waypost._server.features.traffic.rollouts.fleet import Fleet, count_of
+from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.traffic.rollouts.start import declared_origin, started
 from waypost._server.features.traffic.rollouts.transitions import (
-    at_step,
     in_state,
-    instances_needed,
-    is_returning,
-    with_share,
     within_capacity,
 )
-from waypost._server.features.traffic.rollouts.verdicts import PAUSED, UNREPORTED
+from waypost._server.features.traffic.rollouts.verdicts import PAUSED
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
 from waypost._server.features.traffic.store import TrafficStore
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, origin_of, require
@@ -70,16 +65,17 @@ class RolloutOperations:
         if request.action == "status":
             await self._node.barrier()  # A stale "completed" could let a pipeline go on.
         elif request.action == "start":
-            _validate(request)
             fleet = await self._scan(service)
+            request = self._completed(replace(request, service=service))
             if not self._node.settings.collects_traffic:
                 raise Rejected(
                     "A rollout needs traffic reports, which this node does not collect. Start "
                     "the nodes without --no-traffic, or set a split."
                 )
             origin = await self._admit_webhooks(service, request, client)
+            now_ms = self._controller.now_ms
             await self._update(
-                service, lambda rule: self._start(service, request, rule, fleet, origin)
+                service, lambda rule: started(request, rule, fleet, self._store, origin, now_ms)
             )
         else:
             fleet = await self._scan(service)
@@ -133,6 +129,15 @@ class RolloutOperations:
         await self._node.barrier()
         return await in_slices(self._controller.scan(service))
 
+    def _completed(self, request: RolloutRequest) -> RolloutRequest:
+        """Return a start with the declared values for its omitted fields, or raise ``Invalid``."""
+        if not request.version:
+            raise Invalid("The version is empty. Name the version to roll out.", field="version")
+        declared = self._node.catalog.declarations.plan_of(request.service)
+        omitted = {name: v for name, v in asdict(declared).items() if name in request.omitted}
+        validate_plan(plan := replace(request.plan, **omitted))
+        return replace(request, plan=plan)
+
     async def _admit_webhooks(
         self, service: ServiceName, request: RolloutRequest, client: str
     ) -> str:
@@ -142,52 +147,15 @@ class RolloutOperations:
         if before and before.is_active and (before.version, before.plan) == (request.version, plan):
             return before.origin  # A repeated request must succeed even if a lookup fails now.
         origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
+        catalog = self._node.catalog
+        declared, releases = catalog.declarations.plan_of(service), catalog.releases.get(service)
+        own_urls = {plan.check_url, plan.notify_url} - {"", declared.check_url, declared.notify_url}
+        if releases is not None and not own_urls:
+            origin = declared_origin(releases) or origin
         for field, url in (("check_url", plan.check_url), ("notify_url", plan.notify_url)):
             if url:
                 await self._webhooks.validate(url, origin, field)
         return origin
-
-    def _start(
-        self,
-        service: ServiceName,
-        request: RolloutRequest,
-        rule: RoutingRule | None,
-        fleet: Fleet,
-        origin: str,
-    ) -> RoutingRule:
-        rule, version, plan = rule or RoutingRule({}), request.version, request.plan
-        if (before := rule.rollout) is not None:
-            if before.is_active and (before.version, before.plan) != (version, plan):
-                raise Rejected(
-                    f"A rollout of version {before.version} is already in progress, with another "
-                    "plan. Wait for it to end, or abort it."
-                )
-            if before.is_active or (before.version == version and rule.shares.get(version) == 100):
-                return rule
-            if is_returning(rule):
-                # The failed version would become a baseline, to which a rollback returns calls.
-                raise Rejected(
-                    f"Version {before.version} has failed, but still has a share because the old "
-                    "version has shrunk. Start more old instances, or set a split."
-                )
-        baseline, now_ms = _baseline(request, rule, fleet), self._controller.now_ms
-        rollout = Rollout(
-            version,
-            baseline,
-            plan,
-            has_begun=False,
-            warning="" if self._store.is_reported(service) else UNREPORTED,
-            since_ms=now_ms,
-            # Two rollouts must differ in their start time, even within one millisecond.
-            started_ms=max(now_ms, 0 if before is None else before.started_ms + 1),
-            ends_ms=now_ms + plan.allowed_ms,
-            old_instances=count_of(baseline, fleet.usable),
-            callers=tuple(each or ANYONE for each in self._store.callers_of(service)),
-            origin=origin,
-        )
-        rule = with_share(rule, rollout, 0)
-        has_instances = fleet.healthy[version] >= instances_needed(rollout, 0)
-        return at_step(rule, 0, now_ms) if has_instances else rule
 
     def _act(self, request: RolloutRequest, rule: RoutingRule | None, fleet: Fleet) -> RoutingRule:
         if rule is None or (rollout := rule.rollout) is None:
@@ -213,25 +181,6 @@ class RolloutOperations:
                 )
 
 
-def _baseline(request: RolloutRequest, rule: RoutingRule, fleet: Fleet) -> dict[str, float]:
-    """Return the shares of the versions that receive the calls apart from the new one."""
-    version = request.version
-    best = next(iter(tiers_of(rule, sorted(fleet.usable.keys() - {version}))), None)
-    if best is None or (
-        version in fleet.usable and tier_of(rule, version) < tier_of(rule, best[0])
-    ):
-        raise Rejected(
-            f"No version of {request.service!r} other than {version} receives traffic, so "
-            "there is nothing to compare it with. Start the old version, or give it a share."
-        )
-    if rule.shares_among(best):
-        weights = rule.shares_among(rule.shares.keys() - {version})
-    else:
-        weights = {old: fleet.usable[old] for old in best}
-    total = sum(weights.values())
-    return {old: 100 * weight / total for old, weight in weights.items()}
-
-
 def _with_witness_warning(status: RolloutStatus, rollout: Rollout) -> RolloutStatus:
     """Warn of the named witnesses that were not calling the service, which may be misspelled.
 
@@ -252,12 +201,6 @@ def _only_host(url: str) -> str:
     """Return a URL without its user, password, path and query."""
     parts = re.match(r"(\w+://)(?:[^/?#]*@)?([^/?#]*)", url)
     return f"{parts[1]}{parts[2]}/..." if parts else url and "..."
-
-
-def _validate(request: RolloutRequest) -> None:
-    if not request.version:
-        raise Invalid("The version is empty. Name the version to roll out.", field="version")
-    validate_plan(request.plan)
 
 
 def _unknown(service: str) -> UnknownRollout:
