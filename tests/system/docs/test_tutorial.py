@@ -155,6 +155,20 @@ def test_added_service_is_called_through_a_canary(terminal: Shell) -> None:
     terminal.run("kill %4")
 
 
+def test_faulty_version_is_rolled_back_without_a_command(tmp_path: Path) -> None:
+    _, guide = (ROOT / "docs/how-to/rollouts.md").read_text().split("## Roll out automatically")
+    steps, _ = re.sub("pip install .*\n", "", guide).split("\n## ")
+
+    with Shell(tmp_path) as terminal:
+        terminal.run(f'PATH="{Path(sys.executable).parent}:$PATH"; unset WAYPOST')
+        terminal.run("waypost serve & until waypost status; do sleep 1; done")
+        terminal.follow(steps)
+
+        assert "fails more often" in terminal.run("waypost history prices")
+        assert '"version":"2.0"' not in terminal.run("waypost resolve prices")
+        terminal.run("kill %2 %3 %4 %1")
+
+
 def test_storefront_is_rolled_out_behind_a_gateway(terminal: Shell, traefik: Path) -> None:
     terminal.run(f'PATH="$PATH:{traefik.parent}"')
 
