@@ -111,6 +111,12 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
     return did_you_mean(instance_id, [instance.id for instance in instances])
 
 
+async def default_namespace(server: str, option: str | None) -> str:
+    """Return the default namespace for a command that has no ``Registry``, or "" for none."""
+    async with waypost.connect(server, namespace=option, cache_dir=None) as registry:
+        return namespace_of(await core_of(registry).full_name("service"))
+
+
 def in_namespace(registry: "waypost.Registry", items: Iterable[_Item]) -> list[_Item]:
     """Return the items of a list that are in the default namespace, or all if there is none."""
     return [each for each in items if is_listed(registry, each.service)]

@@ -47,6 +47,17 @@ def test_namespace_qualifies_names_and_filters_lists(cli: Cli, admin: str) -> No
     assert cli.run("resolve", "ratings", "--namespace", "", server=admin).code == 64
 
 
+def test_apply_uses_the_namespace_of_the_identity(cli: Cli, admin: str) -> None:
+    grants = "--namespace", "staging", "--operate", "*", "--json"
+    team = cli.run("allow", "team", *grants, server=admin).json["waypost"].replace("/staging", "")
+    (file := cli.directory / "services.toml").write_text("[services.ratings]")
+
+    assert cli.run("apply", str(file), server=team).code == 0
+
+    assert list(cli.run("export", "--json", server=team).json["services"]) == ["ratings"]
+    assert list(cli.run("export", "--json", server=admin).json["services"]) == ["staging/ratings"]
+
+
 def test_register_passes_the_namespace_to_its_program(cli: Cli, admin: str) -> None:
     program = "--", sys.executable, "-m", "waypost", "whoami"
     result = cli.spawn("register", "web", "--port=1", "--namespace=prod", *program, server=admin)

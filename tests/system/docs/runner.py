@@ -6,6 +6,7 @@ The info string after the opening fence selects how a block runs:
     python title="test_NAME.py"  as a test file, under pytest
     console                      in a shell, for the lines that start with ``$``
 
+A block with another title is saved under that name if a ``console`` block runs or names the file.
 All other blocks are ignored. An in-memory registry listens at ``$WAYPOST``, ``$WAYPOST_HTTP`` and
 ``$WAYPOST_DNS``. Each page starts in an empty working directory.
 """
@@ -29,6 +30,7 @@ BLOCK_TIMEOUT_S = 3 * TIMEOUT_S
 _FENCE = re.compile(
     r'^```(python|console)(?: title="(test_\w+\.py)")?\n(.*?)^```', re.MULTILINE | re.DOTALL
 )
+_FILE = re.compile(r'^```\w+ title="([\w.]+)"\n(.*?)^```', re.MULTILINE | re.DOTALL)
 
 
 class Block(NamedTuple):
@@ -70,6 +72,7 @@ def run_page(page: str, directory: Path) -> None:
     """Run every block in order, and then end the programs that they left in the background."""
     working_directory, output = directory / "page", directory / "output"
     working_directory.mkdir()
+    _save_files(page, working_directory)
     with environment(directory) as env, contextlib.ExitStack() as stack:
         for block in blocks_of(page):
             # A program in the background would keep a pipe open.
@@ -85,6 +88,13 @@ def run_page(page: str, directory: Path) -> None:
             stack.callback(_end_group, stack.enter_context(process).pid)
             code = process.wait(BLOCK_TIMEOUT_S).code
             assert code == 0, f"{page}:{block.line} ended with {code}:\n{output.read_text()}"
+
+
+def _save_files(page: str, directory: Path) -> None:
+    commands = "".join(each.content for each in blocks_of(page) if each.language == "console")
+    for name, content in _FILE.findall((ROOT / page).read_text("utf-8")):
+        if f" {name}" in commands or f" {Path(name).stem}:" in commands:
+            (directory / name).write_text(content)
 
 
 def _end_group(group: int) -> None:

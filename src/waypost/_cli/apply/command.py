@@ -14,23 +14,20 @@ from waypost._cli.apply import differences
 from waypost._cli.apply.files import Written, entry_text, read_configuration
 from waypost._cli.apply.source import default_source
 from waypost._cli.apply.tables import TABLES, schema_text, table_of, values_of
-from waypost._cli.client_calls import run
-from waypost._cli.options import json_option, server_option, with_options
+from waypost._cli.client_calls import default_namespace, run
+from waypost._cli.options import json_option, namespace_option, server_option, with_options
 from waypost._cli.terminal import echo, visible, warn
 from waypost._client.admin import request_configuration
 from waypost._protocol import wire
 from waypost._protocol.commands import Apply
 from waypost._protocol.configuration import ConfigurationRequest, validate_header
 from waypost._protocol.declarations import EntryKey, key_text
-from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import qualified, validate_namespace
+from waypost.errors import Denied, Invalid, Rejected, Unavailable
+from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
 
 _COLORS: Final = {"+": "green", "-": "red", "~": "yellow"}
 
-_namespace_option: Final = click.option(
-    "--namespace", envvar="WAYPOST_NAMESPACE", default="", metavar="NAME", help="The namespace."
-)
 _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
     click.argument("path", type=click.Path(exists=True, path_type=Path)),
     click.option(
@@ -49,7 +46,7 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
         is_flag=True,
         help="Move the entries to this source if they have another source or none.",
     ),
-    _namespace_option,
+    namespace_option,
     server_option,
     json_option,
 )
@@ -79,10 +76,10 @@ def diff(path: Path, server: str, **options: Any) -> int | None:
 
 @click.command(short_help="Print the configuration as TOML.")
 @click.option("--schema", is_flag=True, help="Print the JSON Schema of the files instead.")
-@_namespace_option
+@namespace_option
 @server_option
 @json_option
-def export(schema: bool, namespace: str, server: str) -> int | None:
+def export(schema: bool, namespace: str | None, server: str) -> int | None:
     """Print the declared services and namespaces, the identities and the trust rules.
 
     The output has no secrets, and only the entries that you may change or view. With a namespace,
@@ -102,9 +99,13 @@ async def _send(
     prune: bool,
     source: str | None,
     take_over: bool,
-    namespace: str,
+    namespace: str | None,
 ) -> int:
-    namespace = namespace and validate_namespace(namespace)
+    try:
+        namespace = await default_namespace(server, namespace)
+    except Unavailable:
+        read_configuration(path, "any")  # An invalid file is reported even without a registry.
+        raise
     written = read_configuration(path, namespace)
     source = default_source(path) if source is None else source
     header = Apply(source, prunes=prune, namespace=namespace, takes_over=take_over)
@@ -138,8 +139,8 @@ def _with_file(error: Denied | Invalid | Rejected, written: dict[EntryKey, Writt
     return error
 
 
-async def _export(server: str, namespace: str) -> int:
-    namespace = namespace and validate_namespace(namespace)
+async def _export(server: str, namespace: str | None) -> int:
+    namespace = await default_namespace(server, namespace)
     request = ConfigurationRequest("export", Apply("", namespace=namespace))
     result = await request_configuration(server, request)
     entries, document = result.stored.entries(), dict[str, dict[str, object]]()
