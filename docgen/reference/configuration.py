@@ -10,6 +10,7 @@ from waypost._cli.rollout import CHECK_VARIABLE, NOTIFY_VARIABLE
 from waypost._cli.serve.config import FILE
 from waypost._client.connect import ADDRESS_VARIABLE, TRAFFIC_VARIABLE
 from waypost._client.core import ZONE_VARIABLE
+from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE
 from waypost._protocol.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
 from waypost.integrations._inbound.server_registration import HOST_VARIABLE
@@ -26,6 +27,10 @@ VARIABLES = {
     HOST_VARIABLE: (
         "Detected",
         "The host that a server integration registers, unless the code passes `host`.",
+    ),
+    LANE_VARIABLE: (
+        "",
+        "The [lane](../how-to/lanes.md) of this process's instances and calls.",
     ),
     ZONE_VARIABLE: (
         "",

@@ -45,7 +45,7 @@ PAGES = {
     "calling": Page(
         "Calling services",
         "Load balancing, retries and tracing for HTTP, gRPC and MCP clients.",
-        "Balancer explain CallReport AttemptReport CallRequest",
+        "Balancer lane current_lane explain CallReport AttemptReport CallRequest",
         "httpx httpx2 requests urllib3 aiohttp grpc grpc.aio mcp otel",
     ),
     "simple": Page(

@@ -39,6 +39,8 @@ _HOMES = {
     "Connector": "waypost._client.connect",
     "connect": "waypost._client.connect",
     "RegistrationState": "waypost._client.desired_state",
+    "current_lane": "waypost._client.lanes",
+    "lane": "waypost._client.lanes",
     "Watch": "waypost._client.live_views",
     "PendingRegistration": "waypost._client.registration",
     "Registration": "waypost._client.registration",

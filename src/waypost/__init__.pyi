@@ -9,6 +9,7 @@ from waypost._client.blocking import (
 from waypost._client.check import Check, CheckDefinition
 from waypost._client.connect import Connector, connect
 from waypost._client.desired_state import RegistrationState
+from waypost._client.lanes import current_lane, lane
 from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration
 from waypost._client.registry import Registry, ResolveResult, ServiceList
@@ -174,8 +175,10 @@ __all__ = [
     "Watch",
     "WaypostError",
     "connect",
+    "current_lane",
     "description_of",
     "explain",
+    "lane",
 ]
 
 __version__: str

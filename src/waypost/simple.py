@@ -20,7 +20,7 @@ import logging
 import math
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack
@@ -44,10 +44,12 @@ from waypost._client.blocking import (
 from waypost._client.check import Check
 from waypost._client.connect import connect
 from waypost._client.extras import require_server
+from waypost._client.lanes import lane_or, mark_of, name_in_lane
 from waypost._client.namespace import verbatim
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
+from waypost._protocol.baggage import BAGGAGE_HEADER, with_lane
 from waypost._protocol.host_port import url_host
 from waypost._protocol.http_methods import SAFE_METHODS
 from waypost._protocol.missing_sites import MissingSites
@@ -60,11 +62,11 @@ from waypost.integrations._outbound.balancer import (
     router_of,
     shared_route,
 )
-from waypost.integrations._outbound.call_request import HeaderItems
+from waypost.integrations._outbound.call_request import HeaderItems, baggage_in, with_baggage
 from waypost.integrations._outbound.deferred_context import DeferredContext
 from waypost.integrations._outbound.httpx_transports import classify_httpx_error
 from waypost.integrations._outbound.sync_call import SyncCall
-from waypost.model import Instance, validate_host, validate_service
+from waypost.model import Instance, split_lane, validate_host, validate_service
 
 if TYPE_CHECKING:
     import httpx2
@@ -90,6 +92,8 @@ SCHEME: Final = "scheme"
 """The metadata key for the scheme of a provider's URL."""
 PATH: Final = "path"
 """The metadata key for the path of a provider's URL."""
+_MARKED_FOR: Final = "waypost_marked_for"
+"""The request extension with the origin of the provider that may receive the mark."""
 
 
 class RequestOptions(TypedDict, total=False):
@@ -182,6 +186,7 @@ class ServiceRegistry:
         weight: float | None = None,
         zone: str = "",
         version: str = "",
+        lane: str = "",
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         checks: Sequence[Check] | None = None,
@@ -200,6 +205,8 @@ class ServiceRegistry:
                 as the average weight.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
+            lane: The lane to register in, so that the instance gets only the calls that are marked
+                with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
             meta: Up to 64 key-value pairs that consumers can read and filter by.
             checks: Health checks for the registry to run against the instance.
@@ -214,6 +221,7 @@ class ServiceRegistry:
                 acknowledge the instance in time.
         """
         scheme, host, port, path = _taken_apart(url)
+        name = name_in_lane(name, lane)
         with self._lock:
             if (name, url) in self._registered:
                 return
@@ -234,7 +242,7 @@ class ServiceRegistry:
         if twin is not registration:  # Another thread registered the URL first.
             registration.deregister()
 
-    def deregister(self, name: str, url: str) -> None:
+    def deregister(self, name: str, url: str, *, lane: str = "") -> None:
         """Remove ``url`` from a service, even if another process registered it.
 
         Nothing happens if the URL is not registered.
@@ -242,13 +250,14 @@ class ServiceRegistry:
         Args:
             name: The service name.
             url: The base URL of the provider.
+            lane: The provider's lane. Defaults to ``$WAYPOST_LANE``.
 
         Raises:
             Invalid: The service name or the URL is malformed.
             Denied: The token may not deregister instances of this service.
             Unavailable: The registry is unreachable, and this object did not register the URL.
         """
-        wanted = _taken_apart(url)
+        wanted, name = _taken_apart(url), name_in_lane(name, lane)
         with self._lock:
             registration = self._registered.pop((name, url), None)
         if registration is not None:
@@ -356,6 +365,7 @@ class ServiceProvider:
         weight: float | None = None,
         zone: str = "",
         version: str = "",
+        lane: str = "",
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         checks: Sequence[Check] | None = None,
@@ -372,6 +382,8 @@ class ServiceProvider:
                 as the average weight.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
+            lane: The lane to register in, so that the instance gets only the calls that are marked
+                with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
             meta: Up to 64 key-value pairs that consumers can read and filter by.
             checks: Health checks for the registry to run against the instance.
@@ -389,6 +401,7 @@ class ServiceProvider:
             "weight": weight,
             "zone": zone,
             "version": version,
+            "lane": lane,
             "tags": tags,
             "meta": meta,
             "checks": checks,
@@ -426,7 +439,7 @@ class ServiceProvider:
         registry, self._registry = self._registry, None
         if registry is not None:
             try:
-                registry.deregister(self.name, self.url)
+                registry.deregister(self.name, self.url, lane=self._details["lane"])
             finally:
                 self._let_go(registry)
 
@@ -482,13 +495,23 @@ class _Http:
             if self._clients is None:
                 context = DeferredContext(httpx2.create_ssl_context)
                 make = partial(httpx2.Client, cookies=CookieJar(), verify=context)
+                hooks = {"request": [_unmark_redirect]}
                 no_reuse = httpx2.Limits(max_keepalive_connections=0)
                 self._clients = _Clients(
-                    make(trust_env=False),
-                    make(trust_env=False, limits=no_reuse),
+                    make(trust_env=False, event_hooks=hooks),
+                    make(trust_env=False, event_hooks=hooks, limits=no_reuse),
                     make(limits=no_reuse),
                 )
             return self._clients
+
+
+def _unmark_redirect(request: "httpx2.Request") -> None:
+    """Remove the mark from a request that a provider has redirected to another server."""
+    origin = request.extensions.get(_MARKED_FOR)
+    if not origin or origin == _origin(str(request.url)):
+        return
+    if others := with_lane(request.headers.pop(BAGGAGE_HEADER, ""), ""):
+        request.headers[BAGGAGE_HEADER] = others
 
 
 class _Choice(NamedTuple):
@@ -496,10 +519,12 @@ class _Choice(NamedTuple):
 
     registry: ServiceRegistry
     service: LiveService
+    """The service of unmarked calls, even if the provider was picked for a marked call."""
     endpoint: TrackedEndpoint
     is_ambiguous: bool
     """Whether a provider of another service has the same scheme, host and port."""
     key: AffinityKey | None
+    picked_from: LiveService
 
 
 class _ProviderCall(SyncCall["httpx2.Response"]):
@@ -524,7 +549,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
     ) -> None:
         import httpx2
 
-        self._library, self._http, self._chosen = httpx2, http, choice.endpoint
+        self._library, self._http = httpx2, http
         self._method, self._url, self._options, self.key = method, url, options, choice.key
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
@@ -532,16 +557,30 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
         self._headers = headers = httpx2.Headers(options.get("headers"))
+        self.mark = mark = mark_of(baggage_in(headers.raw), choice.service.own_lane)
+        service = choice.service
+        if mark is not None:
+            self._headers = httpx2.Headers(with_baggage(headers.raw, mark.baggage))
+            service = service.for_lane(mark.lane).ready_blocking()
+        self._chosen: TrackedEndpoint | None = choice.endpoint
+        """The provider of the URL, or None if it is not in the lane that this call must reach."""
+        if split_lane(service.name)[1] != split_lane(choice.picked_from.name)[1]:
+            self._chosen = None
+        elif service is not choice.picked_from:
+            self._chosen = service.pool.find(choice.endpoint.id) or choice.endpoint
         is_idempotent = _is_replayable(options) and router.may_repeat(method, "", headers)
-        super().__init__(
-            router, shared_route(choice.service), is_idempotent, method in SAFE_METHODS
-        )
+        super().__init__(router, shared_route(service), is_idempotent, method in SAFE_METHODS)
 
     def headers(self) -> HeaderItems:
         return self._headers.raw
 
     def first(self) -> TrackedEndpoint:
-        return self._chosen
+        if endpoint := self._chosen or self._replacement(super().first()):
+            return endpoint
+        raise NoInstance(
+            f"The call must reach {self.route.service.name}, but {self._url} belongs to another "
+            "lane and cannot be replaced safely. Get the URL in the same lane as the call."
+        )
 
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> "httpx2.Response":  # noqa: ARG002
         url = self._url
@@ -556,6 +595,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         extensions: Mapping[str, Any] = options.get("extensions") or {}
         trace = partial(self._trace, extensions.get("trace"))
         options["extensions"] = {**extensions, "trace": trace}
+        if self.mark is not None:
+            options["extensions"][_MARKED_FOR] = _origin(str(self._library.URL(url)))
         return client.request(self._method, url, **options)
 
     def _trace(self, callers_trace: Any, event: str, details: object) -> None:
@@ -584,7 +625,10 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return rejection
 
     def _untried(self) -> TrackedEndpoint | None:
-        endpoint = super()._untried()
+        return self._replacement(super()._untried())
+
+    def _replacement(self, endpoint: TrackedEndpoint | None) -> TrackedEndpoint | None:
+        """Return the endpoint if it may receive the request instead of the chosen provider."""
         # A provider's own URL decides the scheme, so failing over could downgrade the request.
         is_downgrade = self.needs_tls and endpoint and not declares_tls(endpoint.instance)
         return endpoint if self._may_fail_over and not is_downgrade else None
@@ -678,14 +722,17 @@ class ServiceConsumer:
             )
         registry = registry or self._registry
         service = self._service(registry, name)
-        endpoint = service.pick_for_call(key)
+        picked_from = service.for_lane(lane_or(service.own_lane)).ready_blocking()
+        endpoint = picked_from.pick_for_call(key)
         url = url_of(endpoint.instance)
         with self._lock:
             last = self._chosen.pop(_origin(url), None)
             is_ambiguous = last is not None and (
                 last.is_ambiguous or last.service.name != service.name
             )
-            self._chosen[_origin(url)] = _Choice(registry, service, endpoint, is_ambiguous, key)
+            self._chosen[_origin(url)] = _Choice(
+                registry, service, endpoint, is_ambiguous, key, picked_from
+            )
             if last is None and len(self._chosen) > CHOSEN_SPARE:
                 self._forget_oldest()
         return url
@@ -697,7 +744,7 @@ class ServiceConsumer:
         """Forget the oldest URL whose provider is gone, or the oldest of all if space is short."""
         gone = (
             origin
-            for origin, (_, service, endpoint, *_) in self._chosen.items()
+            for origin, (_, _, endpoint, _, _, service) in self._chosen.items()
             if len(self._chosen) > CHOSEN_MAX
             or service.is_released
             or service.pool.find(endpoint.id) is not endpoint
@@ -751,7 +798,9 @@ class ServiceConsumer:
             with suppress(WaypostError):
                 service = self._service(choice.registry, verbatim(choice.service.name))
                 choice = choice._replace(service=service)
-        return _ProviderCall(self._router, self._http, choice, method.upper(), url, options).run()
+        call = _ProviderCall(self._router, self._http, choice, method.upper(), url, options)
+        with call.mark or nullcontext():
+            return call.run()
 
     def close(self) -> None:
         """Close the connections to providers, and the registry client if this consumer created it.

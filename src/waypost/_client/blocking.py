@@ -22,6 +22,7 @@ from waypost._client.check import Check
 from waypost._client.core import ClientCore, open_core
 from waypost._client.desired_state import RegistrationState
 from waypost._client.forks import after_fork
+from waypost._client.lanes import lane_or
 from waypost._client.live_views import ChangeQueue
 from waypost._client.options import ConnectOptions
 from waypost._client.os_threads import has_greenlets
@@ -85,6 +86,9 @@ class BlockingService(_Living[LiveService]):
     Create it with ``BlockingRegistry.service``. The view is updated in the background, and serves
     the last known instances while the registry is unreachable. ``records``, ``instances``, ``pick``
     and ``call`` block until the first data arrives, and can raise the same errors as ``ready``.
+
+    ``pick`` and ``call`` follow the current lane (see ``waypost.lane``), but the caller must send
+    the mark to the instance. ``records`` and ``instances`` list only the ordinary instances.
     """
 
     def _open(self, core: ClientCore) -> LiveService:
@@ -139,7 +143,7 @@ class BlockingService(_Living[LiveService]):
             Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
-        return self._ready().pool.pick(key).instance
+        return self._ready_for_call().pool.pick(key).instance
 
     def call(self, *, key: AffinityKey | None = None) -> "BlockingCall":
         """Pick an instance for a ``with`` block, and record the outcome for load balancing.
@@ -154,7 +158,7 @@ class BlockingService(_Living[LiveService]):
             A context manager that yields the chosen ``Instance``. Entering it raises ``NoInstance``
             if no instance is available.
         """
-        return BlockingCall(self._ready, key)
+        return BlockingCall(self._ready_for_call, key)
 
     @property
     def revision(self) -> Revision:
@@ -181,10 +185,12 @@ class BlockingService(_Living[LiveService]):
         return self._wrapped().live_view.age_s
 
     def _ready(self) -> LiveService:
-        service = self._wrapped()
-        if not service.is_ready:
-            client_loop_of(service).wait(service.ready())
-        return service.current()
+        return self._wrapped().ready_blocking()
+
+    def _ready_for_call(self) -> LiveService:
+        service = self._wrapped().ready_blocking()
+        lane = lane_or(service.own_lane)
+        return service.for_lane(lane).ready_blocking() if lane else service
 
 
 def live_service_of(service: BlockingService) -> LiveService:
@@ -226,6 +232,9 @@ class BlockingWatch(_Living[ChangeQueue]):
     instance, and then every later change once and in order, even across reconnects. A reader that
     falls far behind receives only the net changes. Iteration ends when the watch is closed, and can
     raise the same errors as ``ready``.
+
+    ``pick`` and ``call`` follow the current lane (see ``waypost.lane``), but the caller must send
+    the mark to the instance. ``records`` and ``instances`` list only the ordinary instances.
 
     Iterate from one thread only. In a forked child, the watch restarts with the existing instances.
     """
@@ -311,6 +320,7 @@ class BlockingRegistry:
         weight: float | None = None,
         zone: str = "",
         version: str = "",
+        lane: str = "",
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         ports: Mapping[str, int] | None = None,
@@ -339,6 +349,8 @@ class BlockingRegistry:
                 as the average weight.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
+            lane: The lane to register in, so that the instance gets only the calls that are marked
+                with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
             meta: Up to 64 key-value pairs that consumers can read and filter by.
             ports: Additional ports by name, such as ``{"metrics": 9100}``.
@@ -379,6 +391,7 @@ class BlockingRegistry:
             weight=weight,
             zone=zone,
             version=version,
+            lane=lane,
             tags=tags,
             meta=meta,
             ports=ports,

@@ -23,6 +23,7 @@ from waypost._client.arguments import query_of
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
 from waypost._client.desired_state import error_of
+from waypost._client.lanes import own_lane
 from waypost._client.live_views import ChangeQueue, LiveViews
 from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.namespace import DefaultNamespace
@@ -44,7 +45,9 @@ from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost.errors import Denied, TimedOut, Unavailable, WaypostError
 from waypost.model import (
     Instance,
+    Query,
     ServiceName,
+    lane_name,
     validate_service,
 )
 
@@ -153,20 +156,29 @@ class ClientCore:
         validate_service(name)
         query = query_of("any", tags, zone, version, meta)
         near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
-        key = (
-            name.lower(),
-            policy,
-            query.tags,
-            zone,
-            version,
-            near,
-            panic,
-            tuple(sorted(query.meta.items())),
-        )
+        return self._service(name, policy, query, near, panic, is_marked=False)
+
+    def _service(
+        self,
+        name: ServiceName,
+        policy: PolicyName | PolicyFunction,
+        query: Query,
+        near: str,
+        panic: bool,
+        *,
+        is_marked: bool,
+    ) -> LiveService:
+        filters = query.tags, query.zone, query.version, tuple(sorted(query.meta.items()))
+        key = name.lower(), policy, filters, near, panic, is_marked
         service = self._services.get(key)
         if service is not None:
             service.idle_s = 0.0
             return service
+
+        lane = own_lane()
+
+        def open_marked(lane: str) -> LiveService:
+            return self._service(lane_name(name, lane), policy, query, near, panic, is_marked=True)
 
         def begin() -> LiveService:
             if key in self._services:  # Another thread was faster.
@@ -183,6 +195,9 @@ class ClientCore:
                 near=near,
                 panic=panic,
                 traffic=self.traffic,
+                own_lane=lane,
+                is_marked=is_marked,
+                open_marked=open_marked,
             )
             return made
 

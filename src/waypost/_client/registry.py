@@ -29,6 +29,7 @@ from waypost._client.check import Check
 from waypost._client.connection import Connection
 from waypost._client.core import ClientCore
 from waypost._client.desired_state import HOST_TO_FIND
+from waypost._client.lanes import name_in_lane
 from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
 from waypost._client.rollouts import follow
@@ -162,6 +163,7 @@ class Registry:
         weight: float | None = None,
         zone: str = "",
         version: str = "",
+        lane: str = "",
         tags: Sequence[str] = (),
         meta: Mapping[str, str] | None = None,
         ports: Mapping[str, int] | None = None,
@@ -192,6 +194,8 @@ class Registry:
                 as the average weight.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
+            lane: The lane to register in, so that the instance gets only the calls that are marked
+                with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
             meta: Up to 64 key-value pairs that consumers can read and filter by.
             ports: Additional ports by name, such as ``{"metrics": 9100}``.
@@ -225,6 +229,8 @@ class Registry:
                 ``wait`` is set or ``ttl`` is 0. The instance is not registered later.
         """
         validate_types(port=port, host=host, id=id, weight=weight, zone=zone, version=version)
+        validate_types(lane=lane)
+        service = name_in_lane(service, lane)
         meta = validate_meta(meta)
         if mcp is not None or a2a is not None:
             from waypost._protocol.mcp_a2a.descriptions import as_meta
@@ -271,6 +277,7 @@ class Registry:
             Unavailable: The registry did not respond in time. After ``TimedOut``, the instance may
                 still be removed.
         """
+        service = self._own_service(service, id)
         validate_instance_id(id)
         desired = self._session.desired_state.find(self._namespace.full_name(service), id)
         if desired is not None:
@@ -302,6 +309,7 @@ class Registry:
             Denied: The token may not drain this instance.
             Unavailable: The registry did not respond in time.
         """
+        service = self._own_service(service, id)
         validate_instance_id(id)
         return await self._session.drain(await self._core.full_name(service), id, deadline)
 
@@ -322,6 +330,7 @@ class Registry:
             Rejected: The instance is in maintenance. Use ``remove_override`` instead.
             Unavailable: The registry did not respond in time.
         """
+        service = self._own_service(service, id)
         found = [each for each in await self._records_here(service) if each.instance.id == id]
         if not found:
             raise UnknownInstance(f"Service {service} has no instance {id!r}.")
@@ -654,6 +663,12 @@ class Registry:
             Unavailable: The registry did not respond in time.
         """
         return await self._core.rollout(RolloutRequest(service, "abort"))
+
+    def _own_service(self, service: ServiceName, id: str) -> ServiceName:
+        """Add this process's lane to a name, if the client has registered the instance there."""
+        in_lane = name_in_lane(service)
+        desired = self._session.desired_state.find(self._namespace.full_name(in_lane), id)
+        return service if desired is None else in_lane
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
         """Return the service's instances in the local site, using a linearizable read.

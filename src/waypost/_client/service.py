@@ -3,6 +3,10 @@
 A watch keeps the view up to date, so a pick only reads memory. Calls made through ``call`` are
 counted and timed, and the policy learns from their outcomes.
 
+Marked calls never use the pool of ordinary calls. They use the pool of their lane, or a second pool
+of the ordinary instances. A broken lane further down therefore cannot eject an instance for
+ordinary calls.
+
 The client loop updates the view while other threads use it, so updates to the pool take a lock.
 An uncontended lock costs about 0.1 microseconds.
 """
@@ -27,6 +31,7 @@ from waypost._balance import (
     ServicePool,
     TrackedEndpoint,
 )
+from waypost._client.lanes import lane_or
 from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
@@ -52,6 +57,8 @@ EMPTY_IDLE_S: Final = 30.0
 
 The time is shorter than ``IDLE_S``, because an empty view is of no use during an outage.
 """
+LANE_WAIT_S: Final = 1.0
+"""How long ``Service.pick`` may block the event loop to load a lane, which takes one round trip."""
 _NO_ERRORS: Final = frozenset(("success", "client_error", None))
 
 
@@ -64,6 +71,10 @@ class Service:
 
     After the process was frozen or the machine has slept, these three block for up to a second
     until the view is current. To keep the event loop running meanwhile, await ``ready`` first.
+
+    ``pick`` and ``call`` follow the current lane (see ``waypost.lane``), but the caller must send
+    the mark to the instance. The first pick in a lane blocks in the same way. ``records`` and
+    ``instances`` list only the ordinary instances.
     """
 
     def __init__(self, live: "LiveService") -> None:
@@ -87,7 +98,7 @@ class Service:
             Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
-        await self._live.ready()
+        await self._live.ready_for_call()
 
     @property
     def records(self) -> tuple[Record, ...]:
@@ -115,7 +126,11 @@ class Service:
             Invalid: A key was passed, but the policy is not "affinity".
             NoInstance: No instance is available, or the view has not been loaded yet.
         """
-        return self._live.current().pool.pick(key).instance
+        live = self._live.current()
+        if live.lanes and (lane := lane_or(live.own_lane)) in live.lanes:
+            live = live.for_lane(lane)
+            live.load_briefly()
+        return live.pool.pick(key).instance
 
     def call(self, *, key: AffinityKey | None = None) -> "ServiceCall":
         """Pick an instance for an ``async with`` block, and record the outcome for load balancing.
@@ -179,14 +194,25 @@ class LiveService:
         near: str = "",
         panic: bool = False,
         traffic: TrafficReporter | None = None,
+        own_lane: str = "",
+        is_marked: bool = False,
+        open_marked: "Callable[[str], LiveService] | None" = None,
     ) -> None:
         """Subscribe to a view.
 
         ``query`` must not filter by health, because the pool applies its own health filter.
+        ``open_marked`` returns the service for marked calls to a lane, or to "" for no lane.
         """
         self._client_loop = client_loop
         self.live_view = live_view
         self._query = query
+        self.own_lane = own_lane
+        """The lane of this process, which marks the calls whose context names no lane."""
+        self.is_marked = is_marked
+        """Whether this object serves marked calls, which say nothing about the service's health."""
+        self._open_marked = open_marked
+        self.lanes: tuple[str, ...] = ()
+        """The lanes in which the service has instances."""
         self.traffic = traffic
         self._timeout_s = timeout_s
         self._pauses = pauses
@@ -229,6 +255,33 @@ class LiveService:
             await self._load()
         elif self.must_catch_up():
             await self.catch_up()
+
+    def for_lane(self, lane: str) -> "LiveService":
+        """Return the service for the calls with a mark, or with "" for none. It may be unloaded."""
+        if not lane or self._open_marked is None:
+            return self
+        self.idle_s = 0.0
+        is_absent = self.is_ready and lane not in self.lanes
+        return self._open_marked("" if is_absent else lane)
+
+    async def ready_for_call(self) -> "LiveService":
+        """Return the service for a call in the current context, once that service is ready."""
+        await self.ready()
+        if not (lane := lane_or(self.own_lane)):
+            return self
+        await (marked := self.for_lane(lane)).ready()
+        return marked
+
+    def ready_blocking(self) -> Self:
+        """Return this service, after blocking until ``ready`` has returned."""
+        if not self.is_ready:
+            self._client_loop.wait(self.ready())
+        return self.current()
+
+    def load_briefly(self) -> None:
+        """Block for up to ``LANE_WAIT_S`` until the pool has been filled."""
+        if not (self.is_ready or self._client_loop.is_here):
+            self._client_loop.submit(self.ready()).wait(LANE_WAIT_S)
 
     @on_client_loop
     async def _load(self) -> None:
@@ -286,9 +339,7 @@ class LiveService:
             self.count_failed_call("no_instance")
             raise
 
-    def begin(
-        self, endpoint: TrackedEndpoint, is_marked: bool = False, is_timed: bool = True
-    ) -> "StartedCall":
+    def begin(self, endpoint: TrackedEndpoint, is_timed: bool = True) -> "StartedCall":
         """Start tracking a call to an endpoint.
 
         When the call finishes, pass the returned object to ``end`` or ``release``. Only a timed
@@ -302,7 +353,7 @@ class LiveService:
                 )
         endpoint.in_flight += 1  # This needs no lock, as CPython 3.10+ won't switch threads here.
         self.in_flight += 1
-        started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance, is_marked)
+        started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance)
         if is_timed and (traffic := self.traffic) is not None:
             traffic.unanswered.add(started)
             if not traffic.is_scheduled:
@@ -319,7 +370,7 @@ class LiveService:
         traffic, instance = self.traffic, started.instance
         if traffic is not None and SITE_KEY not in instance.meta:
             bucket = bucket_for("", latency_ns)
-            key = self.name, instance.id, instance.version, started.is_marked, "", bucket
+            key = self.name, instance.id, instance.version, self.is_marked, "", bucket
             traffic.tally.open_stream(started, key, monotonic_ns())
             if not traffic.is_scheduled:
                 traffic.schedule()
@@ -341,10 +392,10 @@ class LiveService:
             bucket = FAILED
         else:
             bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
-            if outcome is not None and not started.is_marked:
+            if outcome is not None and not self.is_marked:
                 tally.calls[name, "answered"] += 1
         if SITE_KEY not in instance.meta:
-            key = name, instance.id, instance.version, started.is_marked, status, bucket
+            key = name, instance.id, instance.version, self.is_marked, status, bucket
             if started in tally.streams:
                 tally.end_stream(started, key, monotonic_ns())
             else:
@@ -356,7 +407,7 @@ class LiveService:
 
     def count_failed_call(self, result: CallResult = "failed") -> None:
         """Count a call that has failed for good. This method takes no lock."""
-        if (traffic := self.traffic) is not None and self.is_ready:
+        if (traffic := self.traffic) is not None and self.is_ready and not self.is_marked:
             traffic.tally.calls[self.live_view.service, result] += 1
             if not traffic.is_scheduled:
                 traffic.schedule()
@@ -452,7 +503,8 @@ class LiveService:
 
     def _log_ejection(self, endpoint: TrackedEndpoint) -> None:
         outcome = endpoint.why or f"ejected because {endpoint.why_ejected}"
-        log.warning("Instance %s/%s was %s.", self.name, endpoint.id, outcome)
+        scope = "For marked calls, instance" if self.is_marked else "Instance"
+        log.warning("%s %s/%s was %s.", scope, self.name, endpoint.id, outcome)
 
     def refresh(self) -> None:
         """Update the records and the pool from the view."""
@@ -461,12 +513,14 @@ class LiveService:
         rule = self.live_view.rule
         candidates = self.live_view.last_resort.records_for(self, self._query, records, rule)
         is_local = not any(record.site for record in records)  # Other sites get no reports.
-        can_report = is_local and self.traffic is not None and self.live_view.can_report
+        is_counted = is_local and self.traffic is not None and not self.is_marked
+        can_report = is_counted and self.live_view.can_report
         excluded = len(registered) - len(records)
         with self._lock:
-            self.records, self.pool.service = records, self.name
+            self.lanes, self.pool.service = self.live_view.lanes, self.name
             self.pool.replace(candidates, excluded=excluded, rule=rule, can_report=can_report)
-            self.is_ready = self.live_view.view.source is not None
+            # Another thread takes either attribute as a sign that the pool is filled.
+            self.records, self.is_ready = records, self.live_view.view.source is not None
 
 
 def status_of_error(error: BaseException, *, otherwise: str) -> str:
@@ -487,13 +541,12 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     began_ns: int
     instance: Instance
     """The instance as it was registered when the call began."""
-    is_marked: bool = False
 
     def count_overdue(self) -> None:
         """Count the call as overdue for the next traffic report."""
-        traffic, instance = self.service.traffic, self.instance
-        if traffic is not None and SITE_KEY not in instance.meta:
-            key = self.service.name, instance.id, instance.version, self.is_marked, "", OVERDUE
+        service, instance = self.service, self.instance
+        if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
+            key = service.name, instance.id, instance.version, service.is_marked, "", OVERDUE
             traffic.tally.attempts[key] += 1
 
 
@@ -510,8 +563,8 @@ class ServiceCall:
         self._started: StartedCall | None = None
 
     async def __aenter__(self) -> Instance:
-        await self._service.ready()
-        self._started = self._service.begin(self._service.pick_for_call(self._key))
+        service = await self._service.ready_for_call()
+        self._started = service.begin(service.pick_for_call(self._key))
         return self._started.endpoint.instance
 
     async def __aexit__(
@@ -521,4 +574,4 @@ class ServiceCall:
         trace: TracebackType | None,
     ) -> None:
         assert self._started is not None
-        self._service.end_block(self._started, error)
+        self._started.service.end_block(self._started, error)

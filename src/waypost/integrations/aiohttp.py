@@ -22,7 +22,9 @@ from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, Clie
 from yarl import URL
 
 from waypost._balance import Outcome, TrackedEndpoint
+from waypost._client.lanes import mark_of
 from waypost._protocol.addresses import Address
+from waypost._protocol.baggage import BAGGAGE_HEADER
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES, declares_tls
 from waypost.integrations._call_target import TARGET_HEADER, target_of
@@ -78,7 +80,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         # aiohttp freezes the application after its last startup handler has succeeded.
         server.start(is_ready=lambda: app.frozen)
 
-    measure(app, name, server.meter)
+    measure(app, server.registration.name, server.meter)
     app.on_startup.insert(0, started)
     app.on_shutdown.insert(0, lambda _: server.stop())
     return app
@@ -119,9 +121,10 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         url = request.url
         host, port = url.raw_host or "", url.explicit_port
-        route = router.routes.get(host) if port is None else None
+        mark = mark_of(",".join(request.headers.getall(BAGGAGE_HEADER, ())), router.own_lane)
+        route = router.routes.get(host) if port is None and mark is None else None
         if route is None:
-            if (route := await router.find_async(host, port, url.scheme)) is None:
+            if (route := await router.find_async(host, port, url.scheme, mark)) is None:
                 return await handler(request)
         elif route.service.must_catch_up():
             # A silent registry must leave time for the call. A request's own timeout is not known.
@@ -133,9 +136,15 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
             _failed.set(None)
             if request is not failed[0] and call_identity(request) is call_identity(failed[0]):
                 raise failed[1]
+        if mark is not None:  # A redirect gets a new request, which does not have this header.
+            request.headers.popall(BAGGAGE_HEADER, None)
+            request.headers.update({BAGGAGE_HEADER: mark.baggage} if mark.baggage else {})
         call = _AiohttpCall(router, route, request, handler)
         try:
-            return await call.run()
+            if mark is None:
+                return await call.run()
+            with mark:
+                return await call.run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             is_spent = getattr(request.body, "consumed", False)
             if request.method in IDEMPOTENT_METHODS and (len(call.tried) > 1 or is_spent):

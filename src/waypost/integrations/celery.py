@@ -1,4 +1,4 @@
-"""Registration of Celery workers.
+"""Registration of Celery workers, and lanes for their tasks.
 
 Example::
 
@@ -9,13 +9,40 @@ from importlib import import_module
 from typing import Any, TypeVar, Unpack, cast
 
 from waypost._client.desired_state import PLACEHOLDER_PORT
+from waypost.integrations._celery_lanes import mark_published_tasks, serve_in_lane
 from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration
 from waypost.integrations._options import HookOptions
+from waypost.integrations._outbound.balancer import Balancer, router_of
+from waypost.model import split_lane, validate_service
 
-__all__ = ["HookOptions", "registered"]
+__all__ = ["HookOptions", "registered", "sends_to"]
 
 _App = TypeVar("_App")
+
+
+def sends_to(app: _App, name: str, *, registry: str | None = None) -> _App:
+    """Send the marked tasks of a Celery application to the lanes of a service's workers.
+
+    Use this function for workers that have another application. A marked task goes to a worker in
+    its lane if one consumes the task's queue, and otherwise to the ordinary workers. Sending it
+    raises ``Denied`` or ``Unavailable`` if the service cannot be resolved. Unmarked tasks do not
+    need the registry.
+
+    Args:
+        app: The Celery application that sends the tasks.
+        name: The service name of the workers.
+        registry: The address or connection string of the registry. Defaults to ``$WAYPOST``.
+
+    Returns:
+        The same application.
+
+    Raises:
+        Invalid: The service name is malformed.
+    """
+    validate_service(name)
+    mark_published_tasks(app, name, router_of(Balancer(registry)))
+    return app
 
 
 def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
@@ -24,6 +51,9 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     A worker's queues are added to its tags, and ``meta["celery"]`` holds its node name. Processes
     that only send tasks are not registered. A worker is critical while it has no connection to its
     broker.
+
+    A worker in a lane consumes ``QUEUE~LANE`` instead of each of its queues. This function includes
+    ``sends_to``, so the application's marked tasks reach that worker.
 
     Args:
         app: The Celery application.
@@ -42,6 +72,9 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     signals = import_module("celery.signals")
     options.setdefault("port", PLACEHOLDER_PORT)
     registration = ServerRegistration(name, None, options, is_http=False)
+    service, lane = split_lane(registration.name)
+    sends_to(app, service, registry=options.get("registry"))
+    serve_in_lane(app, lane.lower())
     found: Listening | str = "the Celery worker is not consuming tasks. Check its broker."
 
     def starting(instance: Any, **_: object) -> None:

@@ -53,6 +53,7 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
     """
     meter = LoadMeter()
     registration = ServerRegistration(name, meter, options)
+    name = registration.name
     registered_by_master.add(name)
 
     def when_ready(server: Any) -> None:

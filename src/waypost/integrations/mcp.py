@@ -51,6 +51,7 @@ from waypost.integrations._outbound.httpx_transports import (
 from waypost.integrations._outbound.mcp_affinity import Affinity
 from waypost.integrations._outbound.route import Route
 from waypost.integrations.httpx2 import AsyncTransport as Httpx2Transport
+from waypost.model import is_lane
 
 __all__ = ["AsyncTransport", "TransportOptions", "server"]
 
@@ -144,11 +145,15 @@ class AsyncTransport(Httpx2Transport):
                 ``TransportOptions``.
         """
         super().__init__(balancer, **options)
-        self._servers = dict[tuple[str, str], _McpServer]()
+        self._servers = dict[tuple[str, str, str], _McpServer]()
         self._sweeps_s = 0.0
 
-    def _server(self, route: Route, key: tuple[str, str]) -> _McpServer:
-        """Return the state of the server at a host and path, and drop state that is obsolete."""
+    async def _server(self, route: Route, url: httpx2.URL) -> _McpServer:
+        """Return the state of the server at a URL and lane, and drop state that is obsolete."""
+        if route.service.is_marked and not is_lane(route.service.name):
+            # Marked and unmarked requests reach the same replicas, and may share a session.
+            route = await self._router.find_async(url.host, url.port, url.scheme) or route
+        key = url.host, url.path, route.service.name
         if monotonic() >= self._sweeps_s:
             self._sweeps_s = monotonic() + SWEEP_S
             for server in self._servers.values():
@@ -162,7 +167,7 @@ class AsyncTransport(Httpx2Transport):
         return known
 
     async def _call(self, route: Route, request: Any) -> Any:
-        known = self._server(route, (request.url.host, request.url.path))
+        known = await self._server(route, request.url)
         message, session = message_in(await request.aread()), request.headers.get(SESSION_HEADER)
         needed = message.needs()
         if session is not None:
@@ -269,7 +274,8 @@ class _McpCall(AsyncHttpxCall):
         self._known, self._message, self._host = known, message, known.host
         self._has_session = SESSION_HEADER in request.headers
         self._needed = needed if needed is not None and needed in known.affinity else None
-        self._replica = self._needed and known.affinity.find(self._needed)
+        replica = self._needed and known.affinity.find(self._needed)
+        self._replica = replica and (route.service.pool.find(replica.id) or replica)
         self._stays = False
         if self._replica is not None:
             self.may_hedge = False  # Another replica's "not found" would win the race.

@@ -8,6 +8,7 @@ Example::
 """
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypedDict, Unpack
 from urllib.parse import urlsplit
@@ -17,8 +18,11 @@ from requests.adapters import HTTPAdapter
 from urllib3 import Retry, exceptions
 
 from waypost._balance import TrackedEndpoint
+from waypost._client.lanes import mark_of
+from waypost._protocol.baggage import BAGGAGE_HEADER
 from waypost._protocol.schemes import declares_tls
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
+from waypost.integrations._outbound.call_request import text_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
@@ -107,7 +111,8 @@ class Adapter(HTTPAdapter):
         """
         url = urlsplit(request.url or "")
         host, port = url.hostname or "", url.port
-        route = self._router.find(host, port, url.scheme)
+        mark = mark_of(text_of(request.headers.get(BAGGAGE_HEADER, "")), self._router.own_lane)
+        route = self._router.find(host, port, url.scheme, mark)
         if route is None:
             return super().send(request, stream, timeout, verify, cert, proxies)
         for pool in self._pools.take_unused():
@@ -116,19 +121,23 @@ class Adapter(HTTPAdapter):
         has_own_host = "Host" in request.headers
         request.headers.setdefault("Host", host_header(host, port, url.scheme))
         target = f"{url.path}?{url.query}"
-        new_call = partial(
-            _RequestsCall, self._router, self._pools, route, request, target, options
-        )
+        sent = request
+        if mark is not None:  # Don't let a redirect or another thread see the mark.
+            sent = request.copy()
+            sent.headers.pop(BAGGAGE_HEADER, None)
+            sent.headers.update({BAGGAGE_HEADER: mark.baggage} if mark.baggage else {})
+        new_call = partial(_RequestsCall, self._router, self._pools, route, sent, target, options)
         try:
-            response = run_with_retry(
-                new_call, self.max_retries, request.method or "", url.path, request.body
-            )
+            with mark or nullcontext():
+                response = run_with_retry(
+                    new_call, self.max_retries, request.method or "", url.path, request.body
+                )
         finally:
             if not has_own_host:  # Don't let a redirect carry this header to another host.
                 del request.headers["Host"]
         # Digest authentication resends requests through ``response.connection``. Point the
         # attribute at this adapter so that those requests are load balanced too.
-        response.connection = self
+        response.connection, response.request = self, request
         return response
 
     def close(self) -> None:

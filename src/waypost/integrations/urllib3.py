@@ -8,6 +8,7 @@ Example::
 
 import ssl
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final, TypedDict, Unpack
 
@@ -16,9 +17,11 @@ from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, Timeout
 from urllib3.poolmanager import PoolKey
 
 from waypost._balance import TrackedEndpoint
+from waypost._client.lanes import mark_of
 from waypost._protocol.schemes import declares_tls
 from waypost.integrations._options import check_options
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
+from waypost.integrations._outbound.call_request import baggage_in, text_of, with_baggage
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
@@ -120,7 +123,8 @@ class PoolManager(urllib3.PoolManager):
         Returns:
             A load-balancing pool for a service, and a regular pool for any other host.
         """
-        route = self._router.find(host, port, scheme or "http") if host else None
+        mark = mark_of("", self._router.own_lane)
+        route = self._router.find(host, port, scheme or "http", mark) if host else None
         if host is None or route is None:
             return super().connection_from_host(host, port, scheme, pool_kwargs)
         # Drop the pools of removed instances. urllib3 closes their connections on garbage
@@ -167,8 +171,19 @@ class _ServicePool(HTTPConnectionPool):
             )
             headers["Host"] = host_header(self.host, self.port, self.scheme or "http")
         timeout = options.pop("timeout", defaults.get("timeout"))
-        new_call = partial(_PoolCall, self, method, url, timeout, options)
-        response = run_with_retry(new_call, retries, method, url, options.get("body"))
+        route, router = self.route, self.router
+        mark = mark_of(baggage_in(headers.items()), router.own_lane)
+        if mark is not None or route.service.is_marked:  # The pool may belong to another lane.
+            route = router.find(self.host, self.port, self.scheme or "http", mark)
+            route = route or router.route_to(self.host)
+        if mark is not None:
+            options["headers"] = urllib3.HTTPHeaderDict(
+                (text_of(name), text_of(value))
+                for name, value in with_baggage(headers.items(), mark.baggage)
+            )
+        new_call = partial(_PoolCall, self, route, method, url, timeout, options)
+        with mark or nullcontext():
+            response = run_with_retry(new_call, retries, method, url, options.get("body"))
         if self.scheme == "https" and (location := response.get_redirect_location()):
             response.headers["location"] = with_scheme(location, self.host, "https")
         return response
@@ -178,14 +193,18 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
     status_field = "status"
 
     def __init__(
-        self, pool: _ServicePool, method: str, url: str, timeout: object, options: dict[str, Any]
+        self,
+        pool: _ServicePool,
+        route: Route,
+        method: str,
+        url: str,
+        timeout: object,
+        options: dict[str, Any],
     ) -> None:
         self._pool, self._method, self._url = pool, method, url
         self.needs_tls = pool.scheme == "https"
         self._timeout, self._options = timeout, options
-        super().__init__(
-            pool.router, pool.route, method, url, options["headers"], options.get("body")
-        )
+        super().__init__(pool.router, route, method, url, options["headers"], options.get("body"))
 
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> BaseHTTPResponse:
         named, instance = self._pool, endpoint.record.instance

@@ -24,6 +24,7 @@ from waypost.integrations._inbound.own_sockets import SocketAddress
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
     finish_requests,
+    hooked_name,
     registered_by_master,
     stop_all,
 )
@@ -84,6 +85,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             f"{app!r} is not a WSGI application. Pass the application itself instead of its "
             "factory, or run its server under 'waypost register'."
         )
+    name = hooked_name(name, options)
     if name in registered_by_master:
         return app
     if (arbiter := _preloading_gunicorn()) is not None:

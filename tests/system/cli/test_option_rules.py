@@ -25,7 +25,7 @@ agent: --name --advertise --host --http-port --dns-port --default-token-file --d
     --tokens-from --xds-port --check-allow --public-name --verbose
 leave: --http-port
 register: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
-    --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from
+    --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from --lane
 resolve: --one --policy --health --tag --zone --meta --consistency --max-stale --at --lane
 list services: --site
 watch: --exec

@@ -41,6 +41,7 @@ from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client import signals
 from waypost._client.check import complete_checks
+from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
@@ -102,6 +103,11 @@ def _json_file(path: str) -> dict[str, Any]:
 )
 @click.option("--zone", default="", help="The zone that the instance runs in.")
 @click.option("--version", default="", help="The version of the service.")
+@click.option(
+    "--lane",
+    default="",
+    help="Register in this lane, and mark the program's calls with it. [default: $WAYPOST_LANE]",
+)
 @click.option(
     "--ttl",
     type=duration,
@@ -300,6 +306,8 @@ class _Provider:
         env = {"WAYPOST": server, "WAYPOST_SERVICE": self._name}
         if self._namespace is not None:  # The program finds any other source by itself.
             env[NAMESPACE_VARIABLE] = self._namespace or NO_NAMESPACE
+        if lane := self._details["lane"]:
+            env[LANE_VARIABLE] = lane
         if sys.platform == "win32":
             from waypost._cli.register.windows import start_program
 

@@ -5,6 +5,8 @@ from typing import Any
 
 from aiohttp import web
 
+from waypost._client.lanes import context_lane
+from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.statuses import EXCEPTION, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
@@ -39,7 +41,10 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
             port = Listening.at(request.get_extra_info("sockname") or "").port
             if target := rejected_target(service, targets[-1], port):
                 return await _reject(request, target)
-        kind = kind_of(request.path, request.headers.get)
+        lane = lane_in(",".join(request.headers.getall(BAGGAGE_HEADER, ()))) or meter.lane
+        # The lane lasts as long as the request's task, which writes the body after this function.
+        context_lane.set(lane or None)
+        kind = kind_of(request.path, request.headers.get, lane)
         measured = running[id(request.writer)] = MeasuredRequest(meter, kind)
         try:
             response: web.StreamResponse = await handler(request)

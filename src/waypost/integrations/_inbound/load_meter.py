@@ -5,7 +5,8 @@ streamed response is timed only until its first chunk, because the length of a s
 request and on the client rather than on the instance.
 
 For the load, a rejection counts as a failure, and a client error is not counted, so that neither
-makes the instance appear fast.
+makes the instance appear fast. The failure of a marked request is not counted either, because a
+lane may have caused it.
 
 Traffic reports count a request as a Python consumer counts an attempt. The latency ends with the
 response headers. A caller that leaves before them has given up, which is a failure, and a caller
@@ -55,6 +56,8 @@ class LoadMeter:
     def __init__(self) -> None:
         self.traffic: TrafficReporter | None = None
         self.service = self.instance_id = self.version = ""
+        self.lane = ""
+        """The lane of the instance, which also marks the requests that have no mark."""
         self.completed = self.failed = self.open = self.streams = 0
         self.open_ns = 0
         """The sum of all request end times minus the sum of all request start times."""
@@ -177,7 +180,7 @@ class MeasuredRequest:
         meter.open_ns += now_ns
         if not status:
             meter.completed += 1
-        elif status in _FAULTS:
+        elif status in _FAULTS and self._kind != "marked":
             meter.failed += 1
 
     def end(self, failure: str = "") -> None:
@@ -191,7 +194,7 @@ class MeasuredRequest:
             self._stop_clock(status)
         elif phase == "streaming":
             meter.streams -= 1
-            meter.failed += failure in _FAULTS
+            meter.failed += failure in _FAULTS and self._kind != "marked"
         elif phase == "ended":
             return
         if self._traffic is None:

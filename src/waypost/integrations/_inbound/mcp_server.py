@@ -19,6 +19,7 @@ from waypost._protocol.mcp_a2a.mcp_messages import (
     offering_message_in,
 )
 from waypost.integrations._inbound.measured_apps import AppWrapper
+from waypost.model import split_lane
 
 BODY_BYTES_MAX: Final = 4 << 20
 """The maximum size of a request body that is retained. The MCP SDK has the same default limit."""
@@ -53,7 +54,7 @@ class OwnHosts(AppWrapper):
 
     def __init__(self, app: Any, service: str, host: str | None) -> None:
         super().__init__(app)
-        name = ".".join(filter(None, reversed(service.lower().split("/"))))
+        name = ".".join(filter(None, reversed(split_lane(service)[0].lower().split("/"))))
         # The default namespace is not known yet. Such hosts cannot be in public DNS either.
         self._is_in_namespace = re.compile(
             rf"{re.escape(name)}\.[a-z0-9-]+\.(?:waypost|service\.consul)"

@@ -1,7 +1,8 @@
 """ASGI and WSGI middleware that measures requests.
 
 The middleware also responds to the probe requests that ``own_address`` sends to find the server's
-port, and rejects calls that were meant for another service.
+port, and rejects calls that were meant for another service. It applies a request's lane to the
+application's calls.
 """
 
 import asyncio
@@ -14,7 +15,9 @@ from pathlib import Path
 from typing import Any, cast
 
 from waypost._client.host_names import is_ip_address
+from waypost._client.lanes import LaneScope, context_lane
 from waypost._protocol import health_checks
+from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_close, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.departed_callers import has_left_asgi, has_left_wsgi
@@ -41,10 +44,10 @@ from waypost.integrations._inbound.target_check import (
 Step = Callable[[], Awaitable[None]]
 
 _ASGI_TARGET_HEADER = TARGET_HEADER.encode()
-_ASGI_KINDS: dict[bytes, RequestKind] = {
-    health_checks.PROBE_HEADER.encode(): "probe",
-}
-_ASGI_HEADERS = frozenset((_ASGI_TARGET_HEADER, b"user-agent", *_ASGI_KINDS))
+_ASGI_BAGGAGE_HEADER = BAGGAGE_HEADER.encode()
+_ASGI_HEADERS = frozenset(
+    (_ASGI_TARGET_HEADER, _ASGI_BAGGAGE_HEADER, b"user-agent", health_checks.PROBE_HEADER.encode())
+)
 _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
 _CHUNK_BYTES = 1 << 16
 """The size of the chunks in which a rejected body is read, which bounds memory use."""
@@ -116,9 +119,16 @@ class MeasuredWsgi(_MeasuredApp):
             target := rejected_target(self._service, targets, environ.get("SERVER_PORT"))
         ):
             return _reject_wsgi(target, environ, start_response)
-        kind = kind_of(environ.get("PATH_INFO", ""), lambda name: environ.get(_wsgi_key(name)))
+        lane = lane_in(environ.get("HTTP_BAGGAGE")) or self._meter.lane
+        kind = kind_of(
+            environ.get("PATH_INFO", ""), lambda name: environ.get(_wsgi_key(name)), lane
+        )
         response = _MeasuredResponse(MeasuredRequest(self._meter, kind), environ, start_response)
-        return response.run(self._app)
+        if not lane and context_lane.get() is None:
+            return response.run(self._app)
+        with (scope := LaneScope(lane)):
+            body = response.run(self._app)
+        return _ScopedResponse(response, scope) if body is response else body
 
 
 @cache
@@ -221,6 +231,25 @@ class _MeasuredResponse:
             close()
 
 
+class _ScopedResponse:
+    """A WSGI response whose body is produced and closed in the lane of its request."""
+
+    def __init__(self, response: _MeasuredResponse, scope: LaneScope) -> None:
+        self._response, self._scope = response, scope
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._scope.iterate(self._response)
+
+    def close(self) -> None:
+        with self._scope:
+            self._response.close()
+
+
+async def _in_lane(lane: str, request: Awaitable[None]) -> None:
+    with LaneScope(lane):
+        await request
+
+
 def _is_from_server(scope: Any) -> bool:
     """Return True if a request arrived on a socket of this process, and not from a test client."""
     host, port = scope.get("server") or ("", None)
@@ -292,7 +321,7 @@ class MeasuredAsgi(_MeasuredApp):
         if not self._has_server and _is_from_server(scope):
             self.start_without_lifespan()
         # This is ``kind_of`` in a single pass, because the fastest servers use ASGI.
-        targets = b""
+        targets = baggage = b""
         kind: RequestKind = "probe" if scope.get("path") in PROBE_PATHS else "call"
         for name, value in scope.get("headers", ()):
             if name not in _ASGI_HEADERS:
@@ -302,20 +331,26 @@ class MeasuredAsgi(_MeasuredApp):
                     kind = "probe"
             elif name == _ASGI_TARGET_HEADER:
                 targets = value
-            elif kind != "probe":
-                kind = _ASGI_KINDS[name]
+            elif name == _ASGI_BAGGAGE_HEADER:
+                baggage += b"," + value
+            else:
+                kind = "probe"
+        lane = (lane_in(baggage.decode("latin-1")) if baggage else "") or self._meter.lane
+        if lane and kind == "call":
+            kind = "marked"
         if targets and (target := _rejected_asgi_target(self._service, targets, scope)):
             return _reject_asgi(target, scope, receive, send)
         if scope["type"] != "http":
             if scope["type"] == "websocket":
-                return self._websocket(scope, receive, send, kind)
+                return _in_lane(lane, self._websocket(scope, receive, send, kind))
             return cast("Awaitable[None]", self._app(scope, receive, send))
         if scope["path"].endswith(PROBE_PATH) and is_probe_for(
             self._service, dict(scope["headers"]).get(PROBE_HEADER.encode(), b"").decode("latin-1")
         ):
             status, headers, text = readiness_response()
             return _respond(send, "http", status.value, headers, text)
-        return self._request(scope, receive, send, kind)
+        request = self._request(scope, receive, send, kind)
+        return _in_lane(lane, request) if lane or context_lane.get() is not None else request
 
     async def _request(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
         request = MeasuredRequest(self._meter, kind)

@@ -26,9 +26,9 @@ PROBE_METHODS: Final = ("/grpc.health.", "/grpc.reflection.", "/grpc.channelz.")
 """The beginnings of the names of gRPC's own methods."""
 
 
-def kind_of(path: str, header: Callable[[str], str | None]) -> RequestKind:
+def kind_of(path: str, header: Callable[[str], str | None], lane: str) -> RequestKind:
     """Classify an HTTP request. ``header`` returns the value for a name in lower case."""
     agent = header("user-agent") or ""
     if path in PROBE_PATHS or header(PROBE_HEADER) or agent.startswith(PROBE_AGENTS):
         return "probe"
-    return "call"
+    return "marked" if lane else "call"

@@ -5,6 +5,8 @@ from typing import Any, Final
 
 from sanic import HTTPResponse
 
+from waypost._client.lanes import LaneScope
+from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.statuses import EXCEPTION, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.async_server import AsyncServer
@@ -102,13 +104,15 @@ def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
         if target := rejected_target(server.registration.name, targets, port):
             await _reject(request, target)
             return
-        kind = kind_of(request.path, request.headers.get)
+        lane = lane_in(",".join(request.headers.getall(BAGGAGE_HEADER, ()))) or server.meter.lane
+        kind = kind_of(request.path, request.headers.get, lane)
         measured = _running[server, id(request)] = MeasuredRequest(server.meter, kind)
         if request.headers.get("upgrade", "").lower() == "websocket":
             measured.respond("", is_timed=False)  # No middleware sees the handshake's response.
             measured.note_chunk()
         try:
-            await base.handle_request(app, request)
+            with LaneScope(lane):
+                await base.handle_request(app, request)
             if (response := request.stream.response) is not None:
                 measured.respond(status_of_http(response.status))
         finally:

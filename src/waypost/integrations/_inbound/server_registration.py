@@ -28,6 +28,7 @@ from waypost._client.arguments import (
 from waypost._client.connect import connect_options
 from waypost._client.core import ZONE_VARIABLE, open_core
 from waypost._client.desired_state import PLACEHOLDER_PORT
+from waypost._client.lanes import name_in_lane
 from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.namespace import DefaultNamespace
 from waypost._client.options import ConnectOptions
@@ -50,7 +51,7 @@ from waypost.integrations._inbound.workers import (
     supervisor_id,
 )
 from waypost.integrations._options import HookOptions, check_options
-from waypost.model import HEALTHS, Instance, validate_service
+from waypost.model import HEALTHS, Instance, split_lane, validate_service
 
 log = logging.getLogger("waypost.integrations")
 
@@ -93,6 +94,12 @@ registered_by_master: Final[set[str]] = set()
 """The services that the gunicorn master registers. The ASGI and WSGI hooks skip these services."""
 
 
+def hooked_name(name: str, options: HookOptions) -> str:
+    """Return the name under which a hook registers, which includes its lane."""
+    validate_types(lane=options.get("lane"))
+    return name_in_lane(name, options.get("lane"))
+
+
 class ServerRegistration:
     """Manages a server's registration from one of its processes, on a background thread."""
 
@@ -100,8 +107,12 @@ class ServerRegistration:
         self, name: str, meter: LoadMeter | None, options: HookOptions, *, is_http: bool = True
     ) -> None:
         refuse_eventlet()
-        self.name, self._service = name, validate_service(name)
         check_options(options, HookOptions.__annotations__)
+        self.name = hooked_name(name, options)
+        """The name under which the server is registered, which includes its lane."""
+        self._service = validate_service(self.name)
+        if meter is not None:
+            meter.lane = split_lane(self._service)[1]
         details: dict[str, Any] = dict(options)
         registry: str | None = details.pop("registry", None)
         drain: float = details.pop("drain", DRAIN_S)

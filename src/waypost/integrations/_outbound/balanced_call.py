@@ -78,8 +78,6 @@ class BalancedCall(ABC, Generic[_R]):
     is_timed = True
     """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
     key: AffinityKey | None = None
-    is_marked = False
-    """Whether the call is marked with a lane."""
     not_before_s = 0.0
     """The time before which a server has forbidden another attempt, on any instance."""
     _last_response: _R | Exception | None = None
@@ -226,9 +224,9 @@ class BalancedCall(ABC, Generic[_R]):
         self.tried += (endpoint.id,)
         service = self.route.service
         if self._report is None:
-            return service.begin(endpoint, self.is_marked, self.is_timed)
+            return service.begin(endpoint, self.is_timed)
         report = AttemptReport(service.pool.explain(endpoint))
-        started = service.begin(endpoint, self.is_marked, self.is_timed)
+        started = service.begin(endpoint, self.is_timed)
         self._report.attempts.append(report)
         self._attempt_reports[started] = report
         return started
@@ -507,7 +505,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def finish(self) -> None:
         """Count the call if it has failed, and publish its report if it has one."""
-        if not (self.is_unharmed or self.is_marked):
+        if not self.is_unharmed:
             self.route.service.count_failed_call("failed" if self.tried else "no_instance")
         if (report := self._report) is not None:
             report.seconds = monotonic() - self._began_s

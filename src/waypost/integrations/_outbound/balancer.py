@@ -195,6 +195,9 @@ class CallRouter(ServiceNames):
         client.on_sweep.add(_shared.drop_released)
         return _shared.route(client.service(name, **self._view))
 
+    def route_of(self, service: LiveService) -> Route:
+        return _shared.route(service)
+
     def _client(self) -> ClientCore:
         registry = self._registry
         if registry is None or isinstance(registry, str):

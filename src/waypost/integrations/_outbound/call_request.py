@@ -1,11 +1,12 @@
 """A view of a request that is the same for every client library, to compute an affinity key."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from waypost._balance import AffinityKey
+from waypost._protocol.baggage import BAGGAGE_HEADER
 
 
 class CallRequest(msgspec.Struct, frozen=True):
@@ -28,6 +29,22 @@ class CallRequest(msgspec.Struct, frozen=True):
 
 KeyFunction = Callable[[CallRequest], AffinityKey | None]
 HeaderItems = Iterable[tuple[str | bytes, str | bytes]]
+_BAGGAGE_NAMES: Final = frozenset((BAGGAGE_HEADER, BAGGAGE_HEADER.encode()))
+
+
+def baggage_in(headers: HeaderItems) -> str:
+    """Return the joined values of all ``baggage`` headers, or ""."""
+    baggage = ""
+    for name, value in headers:
+        if len(name) == 7 and name.lower() in _BAGGAGE_NAMES:  # The length is faster to compare.
+            baggage += f",{text_of(value)}"
+    return baggage[1:]
+
+
+def with_baggage(headers: Iterable[tuple[Any, Any]], baggage: str) -> list[tuple[Any, Any]]:
+    """Return the headers with another ``baggage`` header, or without one if it is empty."""
+    others = [(name, value) for name, value in headers if name.lower() not in _BAGGAGE_NAMES]
+    return [*others, (BAGGAGE_HEADER, baggage)] if baggage else others
 
 
 def text_of(value: object) -> str:

@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack, cast
 import msgspec
 
 from waypost._balance import Outcome, TrackedEndpoint
+from waypost._client.lanes import Mark, mark_of
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations._call_target import TARGET_HEADER
@@ -26,7 +27,12 @@ from waypost.integrations._outbound.balancer import (
     CallRouter,
     router_of,
 )
-from waypost.integrations._outbound.call_request import CallRequest, HeaderItems
+from waypost.integrations._outbound.call_request import (
+    CallRequest,
+    HeaderItems,
+    baggage_in,
+    with_baggage,
+)
 from waypost.integrations._outbound.deferred_context import DeferredContext
 from waypost.integrations._outbound.httpx_connections import (
     InstanceTransport,
@@ -227,6 +233,14 @@ class _AnyTransport:
             "from httpx or httpx2."
         )
 
+    def _marked(self, request: Any, mark: Mark) -> Any:
+        """Return a marked copy of a request, so that no redirect takes the mark to another host."""
+        marked: Any = object.__new__(type(request))
+        marked.__dict__.update(request.__dict__)
+        headers = with_baggage(request.headers.raw, mark.baggage)
+        marked.headers = self._library.module.Headers(headers)
+        return marked
+
     def _twins_of(self, kind: "type[_AnyTransport]") -> list[Any]:
         return [twin for twin in self._twins.values() if isinstance(twin, kind)]
 
@@ -412,12 +426,17 @@ class SyncHttpxTransport(_AnyTransport):
         if not isinstance(request, self._library.module.Request):
             return self._twin(SyncHttpxTransport, request).handle_request(request)
         url, scheme = request.url, request.url.scheme
-        route = self._router.find(url.host, url.port, scheme)
+        mark = mark_of(baggage_in(request.headers.raw), self._router.own_lane)
+        route = self._router.find(url.host, url.port, scheme, mark)
         if route is None:
             return self._for_other_host(url).handle_request(request)
         for pool in self._pools.take_unused():
             pool.close()
-        response = _SyncHttpxCall(self._state, route, request).run()
+        if mark is None:
+            response = _SyncHttpxCall(self._state, route, request).run()
+        else:
+            with mark:
+                response = _SyncHttpxCall(self._state, route, self._marked(request, mark)).run()
         return _keep_tls(url, response) if scheme == "https" else response
 
     def close(self) -> None:
@@ -467,12 +486,17 @@ class AsyncHttpxTransport(_AnyTransport):
         if not isinstance(request, self._library.module.Request):
             return await self._twin(AsyncHttpxTransport, request).handle_async_request(request)
         url, scheme = request.url, request.url.scheme
-        route = await self._router.find_async(url.host, url.port, scheme)
+        mark = mark_of(baggage_in(request.headers.raw), self._router.own_lane)
+        route = await self._router.find_async(url.host, url.port, scheme, mark)
         if route is None:
             return await self._for_other_host(url).handle_async_request(request)
         for pool in self._pools.take_unused():
             await pool.aclose()
-        response = await self._call(route, request)
+        if mark is None:
+            response = await self._call(route, request)
+        else:
+            with mark:
+                response = await self._call(route, self._marked(request, mark))
         return _keep_tls(url, response) if scheme == "https" else response
 
     def _call(self, route: Route, request: Any) -> Awaitable[Any]:

@@ -37,7 +37,8 @@ class Affinity:
     def note(self, handle: Handle, replica: TrackedEndpoint) -> None:
         kind, key = handle
         known = self._kinds[kind]
-        known[key] = replica, monotonic()
+        # A marked call has picked the replica from another pool.
+        known[key] = self.service.pool.find(replica.id) or replica, monotonic()
         known.move_to_end(key)
         if len(known) > HANDLES_MAX:
             known.popitem(last=False)

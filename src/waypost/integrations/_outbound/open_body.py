@@ -141,7 +141,7 @@ class OpenBody:
             # The reported latency ends with the headers, unless the caller gave up on the body.
             latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
             started.service.count(started, outcome, latency_ns, status)
-            is_broken = outcome in ("failed_after_sending", "overloaded") and not started.is_marked
+            is_broken = outcome in ("failed_after_sending", "overloaded")
             if is_broken and is_early(monotonic_ns() - started.began_ns):
                 started.service.count_failed_call()
             if outcome is None:

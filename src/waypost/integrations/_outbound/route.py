@@ -140,4 +140,6 @@ class Route:
     ) -> bool:
         """Start an ``OVERDUE`` request. Return False if there is no node to send it to."""
         traffic, name = self.service.traffic, self.service.name
-        return traffic is not None and traffic.report_overdue(name, instance_id, on_response)
+        if traffic is None or self.service.is_marked:
+            return False
+        return traffic.report_overdue(name, instance_id, on_response)

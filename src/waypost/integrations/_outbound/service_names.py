@@ -11,12 +11,14 @@
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from time import monotonic
 from typing import Final
 
 from waypost._client.core import ClientCore
+from waypost._client.lanes import Mark, own_lane
+from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.route import LOOKUP_LASTS_S, Route, is_machine
@@ -58,34 +60,60 @@ class ServiceNames(ABC):
     def route_to(self, name: str) -> Route: ...
 
     @abstractmethod
+    def route_of(self, service: LiveService) -> Route: ...
+
+    @abstractmethod
     def _client(self) -> ClientCore: ...
 
-    def find(self, host: str, port: int | None = None, scheme: str = "http") -> Route | None:
+    @cached_property
+    def own_lane(self) -> str:
+        """The lane of this process. It is read once, because ``os.environ`` is slow."""
+        return own_lane()
+
+    def find(
+        self, host: str, port: int | None = None, scheme: str = "http", mark: Mark | None = None
+    ) -> Route | None:
         """Return the route for the parts of a URL, or None if the URL does not name a service.
 
-        This method blocks until the registry has responded if it is the first call for a host, or
-        the first after a pause of the process.
+        This method blocks until the registry has responded if it is the first call for a host or a
+        lane, or the first after a pause of the process.
         """
         if port is not None or (route := self.routes.get(host)) is None:
-            found = self._find_cached(host, port, scheme)
+            found = self._find_cached(host, port, scheme, mark.lane if mark else "")
             route = found() if callable(found) else found
         if route is not None and route.service.must_catch_up():
             route.service.catch_up_blocking()
+        if route is not None and mark is not None:
+            route, must_look = self._for_lane(route, mark.lane)
+            if must_look:
+                route.look("")
         return route
 
     async def find_async(
-        self, host: str, port: int | None = None, scheme: str = "http"
+        self, host: str, port: int | None = None, scheme: str = "http", mark: Mark | None = None
     ) -> Route | None:
         """Return the route for a URL like ``find``, but without blocking the event loop."""
         if port is not None or (route := self.routes.get(host)) is None:
-            found = self._find_cached(host, port, scheme)
+            found = self._find_cached(host, port, scheme, mark.lane if mark else "")
             route = await any_loop.to_thread(found) if callable(found) else found
         if route is not None and route.service.must_catch_up():
             await route.catch_up()
+        if route is not None and mark is not None:
+            route, must_look = self._for_lane(route, mark.lane)
+            if must_look:
+                await any_loop.to_thread(partial(route.look, ""))
         return route
 
+    def _for_lane(self, route: Route, lane: str) -> tuple[Route, bool]:
+        """Return the route for a marked call, and whether the caller must wait for it to load."""
+        marked = self.route_of(route.service.for_lane(lane))
+        if not route.service.is_ready:  # The caller has already waited in vain.
+            marked.error = route.error
+            return marked, False
+        return marked, not marked.service.is_ready and _must_look(marked)
+
     def _find_cached(
-        self, host: str, port: int | None, scheme: str
+        self, host: str, port: int | None, scheme: str, lane: str
     ) -> Route | Callable[[], Route | None] | None:
         """Return the result of ``find`` if it is known, or else a blocking function to get it."""
         host = host.lower().removesuffix(".")
@@ -99,18 +127,18 @@ class ServiceNames(ABC):
             return route
         if self._is_explicit(host) or (self._services is None and _SINGLE_LABEL.fullmatch(host)):
             route = self.route_to(host.removesuffix(SUFFIX))
-            return (
-                partial(self._look, host, route) if _must_look(route) else self._decide(host, route)
-            )
+            if _must_look(route):
+                return partial(self._look, host, route, lane)
+            return self._decide(host, route, lane)
         return partial(self._find_at_site, host) if self._may_name_site(host) else None
 
     def _is_explicit(self, host: str) -> bool:
         """Return True if the host can only be a service name."""
         return host.endswith(SUFFIX) or host in (self._services or ())
 
-    def _look(self, host: str, route: Route) -> Route | None:
+    def _look(self, host: str, route: Route, lane: str) -> Route | None:
         route.look("" if self._is_explicit(host) else host)
-        return self._decide(host, route)
+        return self._decide(host, route, lane)
 
     def _find_by_port(self, host: str, port: int) -> Route | None:
         """Return the route for a short name with a port, such as ``search:9200``. This blocks."""
@@ -153,14 +181,15 @@ class ServiceNames(ABC):
             route.look("")
         return self._decide(host, route)
 
-    def _decide(self, host: str, route: Route) -> Route | None:
+    def _decide(self, host: str, route: Route, lane: str = "") -> Route | None:
         if route.service.records or route.has_had_instances:
             route.has_had_instances = True
             self.routes[host] = route
             if route.service.is_released:  # The client thread has just released the service.
                 self.routes.pop(host, None)
             return route
-        return None if route.is_host and not self._is_explicit(host) else route
+        is_service = self._is_explicit(host) or lane in route.service.lanes
+        return route if is_service or not route.is_host else None
 
 
 def _must_look(route: Route) -> bool:

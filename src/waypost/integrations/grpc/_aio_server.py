@@ -45,7 +45,7 @@ async def serve(
     meter = load._meter if load else measure_servicers(server)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
     rejecter = load._rejecter if load else Rejecter(is_async=True)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    rejecter.name = name
+    rejecter.name = registration.name
     server.add_generic_rpc_handlers((rejecter,))
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()

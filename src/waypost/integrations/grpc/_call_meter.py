@@ -14,6 +14,8 @@ from typing import Any, Final
 
 import grpc
 
+from waypost._client.lanes import LaneScope
+from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.statuses import EXCEPTION
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.request_kinds import PROBE_METHODS
@@ -60,21 +62,23 @@ class CallMeter(LoadMeter):
         is_unary = kind == "unary_unary"
 
         async def generate_async(request: Any, context: Any) -> AsyncIterator[Any]:
-            with self._measure(context, is_unary):
+            with self._measure(context, is_unary) as scope, scope:
                 async with aclosing(method(request, context)) as responses:
                     async for response in responses:
                         yield response
 
         async def call_async(request: Any, context: Any) -> Any:
-            with self._measure(context, is_unary):
+            with self._measure(context, is_unary) as scope, scope:
                 return await method(request, context)
 
         def generate(request: Any, context: Any) -> Iterator[Any]:
-            with self._measure(context := _readable(context), is_unary):
-                yield from method(request, context)
+            with self._measure(context := _readable(context), is_unary) as scope:
+                with scope:
+                    responses = method(request, context)
+                yield from scope.iterate(responses)
 
         def call(request: Any, context: Any) -> Any:
-            with self._measure(context := _readable(context), is_unary):
+            with self._measure(context := _readable(context), is_unary) as scope, scope:
                 return method(request, context)
 
         if inspect.isasyncgenfunction(method):
@@ -84,13 +88,16 @@ class CallMeter(LoadMeter):
         return generate if kind.endswith("stream") else call
 
     @contextmanager
-    def _measure(self, context: Any, is_unary: bool) -> Generator[None]:
-        request = MeasuredRequest(self, "call", is_load=is_unary)
+    def _measure(self, context: Any, is_unary: bool) -> Generator[LaneScope]:
+        metadata = context.invocation_metadata() or ()
+        lane = lane_in(",".join([value for key, value in metadata if key == BAGGAGE_HEADER]))
+        lane = lane or self.lane
+        request = MeasuredRequest(self, "marked" if lane else "call", is_load=is_unary)
         if not is_unary:
             request.respond("", is_timed=False)
         status: str | None = None  # An asyncio server cancels the method when its caller leaves.
         try:
-            yield
+            yield LaneScope(lane)
             status = ""
         except Exception as error:
             # An asyncio server fails a write to a caller that has just left.

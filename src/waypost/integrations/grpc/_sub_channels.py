@@ -13,6 +13,7 @@ from grpc import StatusCode
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_grpc_code
+from waypost._client.lanes import Mark, lane_or, mark_of
 from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.schemes import declares_tls
@@ -21,7 +22,12 @@ from waypost._protocol.tally import is_early
 from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
-from waypost.integrations._outbound.call_request import CallRequest, HeaderItems
+from waypost.integrations._outbound.call_request import (
+    CallRequest,
+    HeaderItems,
+    baggage_in,
+    with_baggage,
+)
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import SUFFIX
@@ -122,9 +128,18 @@ class NamedChannel:
         """Return the connectivity state, which is ``READY`` if an instance can be picked."""
         if self.is_closed:
             return grpc.ChannelConnectivity.SHUTDOWN
-        if self.router.route_to(self.name).service.pool.endpoints:
+        service = self.router.route_to(self.name).service
+        if service.pool.endpoints or lane_or(service.own_lane) in service.lanes:
             return grpc.ChannelConnectivity.READY
         return grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
+    def mark(self, options: dict[str, Any]) -> Mark | None:
+        """Return the mark of a call, and add it to the metadata in the call's options."""
+        metadata = options.get("metadata")
+        mark = mark_of(baggage_in(metadata) if metadata else "", self.router.own_lane)
+        if mark is not None:
+            options["metadata"] = tuple(with_baggage(metadata or (), mark.baggage))
+        return mark
 
     def _method(self, kind: str, path: str, codecs: tuple[Any, ...], more: dict[str, Any]) -> Any:
         return self.method_classes[kind](self, kind, path, codecs, more)

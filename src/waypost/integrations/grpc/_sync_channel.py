@@ -227,8 +227,6 @@ class _SyncMethod(NamedMethod):
         options: dict[str, Any],
     ) -> _SyncGrpcCall:
         channel = self.channel
-        route = channel.router.find(channel.host)
-        assert route is not None
         for sub in channel.subs.take_unused():
             sub.channel.close()
         request = options.pop("request_iterator", request)
@@ -236,9 +234,14 @@ class _SyncMethod(NamedMethod):
             options.update(zip(_MORE_OPTIONS[: len(more)], more, strict=True))
         if metadata is not None:
             options["metadata"] = metadata
+        mark = channel.mark(options)
+        route = channel.router.find(channel.host, mark=mark)
+        assert route is not None
         call = _SyncGrpcCall(self, route, request, timeout, options)
         while options and call.waits_for_instance:
             time.sleep(POLL_S)
+            if mark is not None:  # The lane may have appeared or disappeared.
+                call.route = channel.router.find(channel.host, mark=mark) or route
             call.renew_limit()
         return call
 

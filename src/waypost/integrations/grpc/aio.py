@@ -12,6 +12,7 @@ import grpc
 from grpc.aio import AioRpcError, Metadata
 
 from waypost._balance import TrackedEndpoint
+from waypost._client.lanes import Mark
 from waypost.integrations._options import ServeOptions
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import Balancer
@@ -97,10 +98,12 @@ async def _run(
     request: Any,
     ends_s: float | None,
     options: dict[str, Any],
+    mark: Mark | None,
     make: Callable[[_AioGrpcCall], Awaitable[Any]],
 ) -> Any:
     router, host = method.channel.router, method.channel.host
-    route = router.routes.get(host) or await router.find_async(host)
+    route = router.routes.get(host) if mark is None else None
+    route = route or await router.find_async(host, mark=mark)
     assert route is not None
     for sub in method.channel.subs.take_unused():
         await sub.channel.close()
@@ -110,8 +113,13 @@ async def _run(
     call = _AioGrpcCall(method, route, request, timeout_s, options)
     while options and call.waits_for_instance:
         await asyncio.sleep(POLL_S)
+        if mark is not None:  # The lane may have appeared or disappeared.
+            call.route = await router.find_async(host, mark=mark) or route
         call.renew_limit()
-    return await make(call)
+    if mark is None:
+        return await make(call)
+    with mark:
+        return await make(call)
 
 
 async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
@@ -174,7 +182,8 @@ class _DeferredCall:
     ) -> None:
         self._ends_s = None if timeout_s is None else monotonic() + timeout_s
         loop = asyncio.get_running_loop()
-        self._work = _run(method, request, self._ends_s, options, self._maker())
+        mark = method.channel.mark(options)
+        self._work = _run(method, request, self._ends_s, options, mark, self._maker())
         self._runner: asyncio.Task[Any] | None = None
         self._outcome: asyncio.Future[Any] = loop.create_future()
         self._start = loop.call_soon(self._run_apart)
