@@ -64,7 +64,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "A listener or background task of {{ $labels.instance }} is not running.", runbook: "docs/how-to/runbook.md#waypostcomponentdown"}
-      # The next two rules use a metric with a service label, so that each alert can be routed to the service's owner.
+      # The next three rules use a metric with a service label, so that each alert can be routed to the service's owner.
       - alert: WaypostServiceDown
         # A node that is cut off has an outdated catalog. During a pause, consumers still call the suspect instances.
         expr: >-
@@ -75,6 +75,16 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.service }} has no usable instance.", runbook: "docs/how-to/runbook.md#waypostservicedown"}
+      - alert: WaypostServiceDegraded
+        # A deployment may replace the instances one by one, which should not raise an alert.
+        expr: >-
+          max by (job, service) (
+            (waypost_service_pickable > 0) < waypost_service_min_instances
+            unless on (job, instance) waypost_hears_majority == 0
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.service }} has fewer usable instances than its declared minimum.", runbook: "docs/how-to/runbook.md#waypostservicedegraded"}
       - alert: WaypostCallsFailing
         expr: max by (job, service) (waypost_traffic_calls_failing) > 0
         for: 30s

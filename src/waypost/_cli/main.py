@@ -32,6 +32,7 @@ GROUPS: Final = {
     },
     "Look at services": {
         "list": "waypost._cli.lists:list_group",
+        "describe": "waypost._cli.describe:describe",
         "resolve": "waypost._cli.resolve:resolve",
         "watch": "waypost._cli.watch:watch",
         "history": "waypost._cli.history:history",
@@ -40,6 +41,7 @@ GROUPS: Final = {
     "Register and steer services": {
         "register": "waypost._cli.register.command:register",
         "deregister": "waypost._cli.instance_state:deregister",
+        "dismiss": "waypost._cli.describe:dismiss",
         "drain": "waypost._cli.instance_state:drain",
         "undrain": "waypost._cli.instance_state:undrain",
         "override": "waypost._cli.override:override",

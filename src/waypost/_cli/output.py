@@ -14,7 +14,8 @@ import click
 import msgspec
 
 from waypost._cli.terminal import visible, visible_json
-from waypost._protocol.health_checks import CheckStatus
+from waypost._protocol.diagnostics import ServiceState
+from waypost._protocol.health_checks import CheckState, CheckStatus
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.problems import NodeProblem
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 _STYLES: Final[dict[Health | CheckStatus, str]] = dict(
     zip(HEALTHS, ("cyan", "green", "yellow", "red", "magenta"), strict=True)
 )
+_STATE_STYLES: Final = {"healthy": "green", "degraded": "yellow", "down": "red", "absent": "dim"}
+OUTPUT_CHARS: Final = 160
+"""The maximum length of a health check's output in a table. JSON has the complete output."""
 _COLUMNS: Final = (
     "ID",
     "ADDRESS",
@@ -180,6 +184,28 @@ def health_text(record: Record) -> "Text":
 def status_text(status: Health | CheckStatus) -> "Text":
     """Return an instance's health or a check's status as colored text."""
     return styled(status, _STYLES[status])
+
+
+def state_text(state: ServiceState) -> "Text":
+    """Return a service's state as colored text."""
+    return styled(state, _STATE_STYLES[state])
+
+
+def check_view(state: CheckState) -> dict[str, object]:
+    """Return the JSON form of a health check's result."""
+    return {
+        "id": state.id,
+        "node": state.node,
+        "check": msgspec.structs.asdict(state.check),
+        "status": state.status,
+        "output": state.output,
+        "since_ms": state.since_ms,
+    }
+
+
+def check_output(state: CheckState) -> str:
+    """Return the start of a health check's last output, on one line."""
+    return " ".join(state.output.split())[:OUTPUT_CHARS] or "no output yet"
 
 
 def freshness_text(revision: int, age_ms: int, source: str) -> str:

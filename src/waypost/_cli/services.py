@@ -1,6 +1,6 @@
 """The read-only commands ``waypost list services``, ``checks`` and ``status``."""
 
-from typing import Final, cast
+from typing import cast
 
 import click
 import msgspec
@@ -8,23 +8,32 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes, shown_server
-from waypost._cli.terminal import echo, visible
-from waypost._protocol.wire import SiteStatus
-
-OUTPUT_CHARS: Final = 160
-"""The maximum length of a health check's output in the table.
-
-Longer output is truncated in the table, but not in JSON.
-"""
+from waypost._cli.terminal import echo, visible, warn
+from waypost._client.registry import core_of
+from waypost._protocol.diagnostics import ServiceHealth, state_of
+from waypost._protocol.wire import Inspect, ServiceSummary, SiteStatus
 
 
 @click.command()
 @click.option("--site", default="", metavar="NAME", help="List the services of another site.")
 @client_command("list the services")
 async def services(registry: "waypost.Registry", site: str) -> None:
-    """List all services that have instances."""
+    """List the services that have instances or are declared, and their states.
+
+    Any other service that is down, because it has crashed or clients call it, causes a warning.
+    """
     listed = await registry.services(site)
-    shown = in_namespace(registry, listed.services)
+    body = b"[]" if site else await core_of(registry).inspect(Inspect("expected"))
+    expected = in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
+    minimums = {e.service: e.min_instances for e in expected if e.min_instances is not None}
+    by_name = {name: ServiceSummary(name, 0, 0, 0) for name in minimums}
+    by_name |= {each.service: each for each in in_namespace(registry, listed.services)}
+    summaries = [by_name[name] for name in sorted(by_name)]
+    states = {each.service: each.state for each in expected}
+    states |= {
+        each.service: state_of(each.instances, each.pickable, minimums.get(each.service, 0))
+        for each in listed.services
+    }
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
     if not output.is_for_people():
@@ -39,29 +48,36 @@ async def services(registry: "waypost.Registry", site: str) -> None:
                         "instances": each.instances,
                         "pickable": each.pickable,
                         "revision": each.revision,
+                        "state": states[each.service],
+                        "min_instances": minimums.get(each.service),
                     }
-                    for each in shown
+                    for each in summaries
                 ],
             }
         )
-    elif not shown:
+    elif not summaries:
         echo(" ".join((f"No services are registered yet ({note}).", *namespace_notes(registry))))
     else:
         rows = [
             (
                 each.shown_service,
+                output.state_text(states[each.service]),
                 str(each.instances),
                 str(each.pickable),
+                str(minimums.get(each.service, "-")),
                 output.time_text(each.since_ms) if each.since_ms else "-",
             )
-            for each in shown
+            for each in summaries
         ]
         output.print_table(
-            ("SERVICE", "INSTANCES", "USABLE", "LAST CHANGE"),
+            ("SERVICE", "STATE", "INSTANCES", "USABLE", "MINIMUM", "LAST CHANGE"),
             rows,
             note,
             *namespace_notes(registry),
         )
+    for health in expected:
+        if health.service not in by_name and health.state == "down":
+            warn(f"{health.service} is down. {health.why}")
 
 
 @click.command(short_help="List the health checks of a service.")
@@ -80,17 +96,7 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
                 "service": name,
                 "revision": found.revision,
                 "count": found.count,
-                "checks": [
-                    {
-                        "id": state.id,
-                        "node": state.node,
-                        "check": msgspec.structs.asdict(state.check),
-                        "status": state.status,
-                        "output": state.output,
-                        "since_ms": state.since_ms,
-                    }
-                    for state in found.checks
-                ],
+                "checks": list(map(output.check_view, found.checks)),
             }
         )
     elif not found.checks:
@@ -104,7 +110,7 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
                 state.id or f"node {state.node}",
                 state.check.id,
                 output.status_text(state.status),
-                " ".join(state.output.split())[:OUTPUT_CHARS] or "no output yet",
+                output.check_output(state),
             )
             for state in found.checks
         ]

@@ -120,8 +120,7 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
             styled(f"{each.pickable} of {each.instances}", _color(each)),
             *_cells(each.traffic, with_cause=True),
             _sources(each.traffic),
-            ", ".join(f"{count} {health}" for health, count in each.by_health.items())
-            or "no instances",
+            _health_text(each),
         )
         for each in now.services
     ]
@@ -139,8 +138,17 @@ def _screen(now: Overview, changes: Sequence[PastChange | PastSplit]) -> Rendera
     )
 
 
+def _health_text(service: ServiceHealth) -> str:
+    parts = [f"{count} {health}" for health, count in service.by_health.items()] or ["no instances"]
+    if service.cause:
+        parts.append(f"down ({service.cause})")
+    elif service.pickable < (service.min_instances or 0):
+        parts.append(f"{service.state} (minimum {service.min_instances})")
+    return ", ".join(parts)
+
+
 def _color(service: ServiceHealth) -> str:
-    if service.pickable < max(1, service.instances):
+    if service.state in ("down", "degraded"):
         return "yellow" if service.pickable else "red"
     # Usable instances do not prove that calls succeed.
     return "green" if service.traffic and not service.traffic.has_bad_calls else ""

@@ -20,13 +20,14 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 from waypost._balance import DEFAULT_POLICY, AffinityKey, PolicyFunction, PolicyName
 from waypost._client.check import Check
 from waypost._client.core import ClientCore, open_core
+from waypost._client.crashes import crash_of
 from waypost._client.desired_state import RegistrationState
 from waypost._client.forks import after_fork
 from waypost._client.lanes import lane_or
 from waypost._client.live_views import ChangeQueue
 from waypost._client.options import ConnectOptions
 from waypost._client.os_threads import has_greenlets
-from waypost._client.registration import Registration, request_of
+from waypost._client.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
 from waypost._client.service import LiveService, StartedCall
 from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
@@ -517,7 +518,10 @@ class BlockingRegistry:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if crash := crash_of(error):
+            with suppress(WaypostError):  # The client may already be closed.
+                current_core(self).note_crash(crash)
         self.close()
 
     def _wrapped(self) -> Registry:
@@ -630,7 +634,8 @@ class BlockingRegistration:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        note_crash(self._registration, crash_of(error))
         self.leave()
 
     def _wrapped(self) -> Registration:

@@ -144,9 +144,9 @@ class Connector:
         self._registry = Registry(open_core(self._options, asyncio.get_running_loop()))
         return self._registry
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         assert self._registry is not None
-        await self._registry.close()
+        await self._registry.__aexit__(kind, error, trace)
 
     def blocking(self) -> BlockingRegistry:
         """Create a blocking client without a ``with`` block.
@@ -160,9 +160,9 @@ class Connector:
         self._blocking = self.blocking()
         return self._blocking
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         assert self._blocking is not None
-        self._blocking.close()
+        self._blocking.__exit__(kind, error, trace)
 
     if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
 

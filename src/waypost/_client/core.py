@@ -301,6 +301,10 @@ class ClientCore:
         report = wire.AgentReport(name, "", is_leaving=True)
         await self.requests.send(wire.AGENT_REPORT, lambda: report)
 
+    def note_crash(self, crash: str) -> None:
+        """Make ``close`` report a crash, unless ``crash`` is "". Any thread may call this."""
+        self.session.desired_state.note_crash(crash)
+
     async def close(self, drain: float | None = None) -> None:
         """Deregister this client's instances and disconnect.
 

@@ -59,6 +59,7 @@ class DesiredInstance:
     __slots__ = (
         "acknowledged",
         "checks",
+        "crash",
         "denial",
         "error",
         "has_been_sent",
@@ -95,6 +96,8 @@ class DesiredInstance:
         self.checks = checks
         """The complete list of health checks, or None if the provider never specified any."""
         self.why = ""
+        self.crash = ""
+        """How the provider has crashed, for the deregistration. Empty after a planned stop."""
         self.why_unable = ""
         """Whether the application's event loop is blocked.
 
@@ -196,6 +199,11 @@ class DesiredState:
             if desired.session and desired.state != "leaving" and desired.why_unable != why:
                 desired.why_unable = why
                 desired.version += 1
+
+    def note_crash(self, crash: str) -> None:
+        """Record how this process has crashed, for all of its instances. "" has no effect."""
+        for desired in self:
+            desired.crash = desired.crash or crash
 
     def located(self, host_for: Callable[[int], str]) -> None:
         """Assign ``host_for(port)`` to each instance that was registered without a host."""
@@ -371,7 +379,7 @@ def error_of(refused: Refused) -> WaypostError:
 def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregister:
     instance = desired.instance
     if desired.state == "leaving":
-        return Deregister(instance.service, instance.id, instance.incarnation)
+        return Deregister(instance.service, instance.id, instance.incarnation, desired.crash)
     if desired.why_unable and desired.health != "draining":
         register = Register(instance, desired.session, "critical", desired.why_unable)
     else:

@@ -21,6 +21,7 @@ from waypost._client.arguments import (
     validate_types,
 )
 from waypost._client.check import Check, checks_for
+from waypost._client.crashes import crash_of
 from waypost._client.desired_state import DesiredInstance, RegistrationState, renamed
 from waypost._client.own_host import default_host
 from waypost._client.session import GOODBYE_S, ClientSession
@@ -238,6 +239,11 @@ def refusal_of(registration: Registration) -> WaypostError | None:
     return registration._session.refusal(registration._desired)  # pyright: ignore[reportPrivateUsage]
 
 
+def note_crash(registration: Registration, crash: str) -> None:
+    """Make an instance's deregistration report a crash. For internal use only."""
+    registration._desired.crash = crash  # pyright: ignore[reportPrivateUsage]
+
+
 class PendingRegistration:
     """The result of ``Registry.register``. Await it, or use it in ``async with``.
 
@@ -256,8 +262,9 @@ class PendingRegistration:
         self._registration = await self._request.start()
         return self._registration
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         assert self._registration is not None
+        note_crash(self._registration, crash_of(error))
         await self._registration.leave()
 
 

@@ -28,6 +28,7 @@ from waypost._client.arguments import (
 from waypost._client.check import Check
 from waypost._client.connection import Connection
 from waypost._client.core import ClientCore
+from waypost._client.crashes import crash_of
 from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.lanes import name_in_lane
 from waypost._client.live_views import Watch
@@ -981,7 +982,8 @@ class Registry:
     async def __aenter__(self) -> "Registry":
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        self._core.note_crash(crash_of(error))
         await self.close()
 
     def _recall(self, service: ServiceName, query: Query) -> ResolveResult | None:

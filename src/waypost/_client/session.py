@@ -16,6 +16,7 @@ from waypost._client.backoff import Retry
 from waypost._client.channel import Channel
 from waypost._client.check import Check
 from waypost._client.connection import Connection
+from waypost._client.crashes import crash_at_exit
 from waypost._client.desired_state import (
     PLACEHOLDER_PORT,
     DesiredInstance,
@@ -306,6 +307,8 @@ class ClientSession:
         """Close the session. The registry then removes the session's instances immediately."""
         for task in list(self._verifying):
             task.cancel()
+        if not await self._report_crashes():
+            self._is_attached = False  # The lease expires instead, which is a crash too.
         connection, was_attached = self._connection, self._is_attached
         self.disconnected()
         if connection is not None and was_attached:
@@ -315,6 +318,18 @@ class ClientSession:
         for desired in self.desired_state:
             desired.state = "left"
         self._notify_waiters()
+
+    async def _report_crashes(self) -> bool:
+        """Deregister the instances of a crashed process. Return False if that has failed."""
+        self.desired_state.note_crash(crash_at_exit())
+        crashed = [each for each in self.desired_state if each.crash and each.session]
+        for desired in crashed if self._is_attached else ():
+            self.leave(desired)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GOODBYE_S):
+                for desired in crashed if self._is_attached else ():
+                    await self.ended(desired)
+        return all(each.has_ended for each in crashed)
 
     # Lease and attachment
 

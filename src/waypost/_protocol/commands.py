@@ -45,11 +45,17 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Remove an instance. The command returns 0.
 
     If ``incarnation`` is nonzero, the instance is removed only if it has that incarnation number.
+    If ``crash`` is set, the provider did not stop on purpose, and the text says how it ended.
     """
 
     service: ServiceName
     id: InstanceId
     incarnation: int = 0
+    crash: str = ""
+
+
+WHY_CRASHED: Final = "crashed: "
+"""The start of the reason for a removal whose provider has reported a crash."""
 
 
 class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):

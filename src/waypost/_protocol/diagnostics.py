@@ -1,10 +1,12 @@
 """Response types for the diagnostic requests of ``waypost history`` and ``waypost top``."""
 
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.json_views import InstanceView
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.routing import RoutingRule, Split, SplitEvent
 from waypost._protocol.traffic import ERROR_RATE_HIGH, OVERDUE_S, TrafficSource
 from waypost._protocol.wire import NodeStatus
@@ -227,8 +229,19 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
     """The current traffic exactly as the providers report it, or None if they report none."""
 
 
+ServiceState = Literal["healthy", "degraded", "down", "absent"]
+Cause = Literal["declared", "crashed", "called"]
+
+
+def state_of(instances: int, pickable: int, minimum: int = 0) -> ServiceState:
+    """Return the state of a service that has instances or should have some."""
+    if not pickable:
+        return "down"
+    return "degraded" if pickable < max(instances, minimum) else "healthy"
+
+
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
-    """The instance counts of a service. All counts may be zero."""
+    """The state and the instance counts of a service. All counts may be zero."""
 
     service: str
     instances: int
@@ -237,6 +250,32 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The number of instances in each health state, with ``suspect`` as an additional state."""
     traffic: TrafficSummary | None = None
     """The current traffic, or None if the service is not measured."""
+    state: ServiceState = "healthy"
+    """``down`` without a usable instance, and ``degraded`` with an unusable one or too few.
+
+    A service is ``absent`` if it has no instances and needs none.
+    """
+    why: str = ""
+    """A sentence that explains the state, or "" if the service is healthy."""
+    cause: Cause | None = None
+    """The reason why a service without instances is down, and otherwise None."""
+    min_instances: int | None = None
+    """The declared minimum of usable instances, or None if the service is not declared."""
+    lanes: tuple[str, ...] = ()
+    """The lanes that have instances. Those instances count toward no other field."""
+
+
+class ServiceDetails(msgspec.Struct, frozen=True):
+    """The state of one service, with its declaration and its problems."""
+
+    health: ServiceHealth
+    declared: DeclaredService | None
+    """The declaration without the URLs of its rollout plan, or None if there is none."""
+    crashed_id: InstanceId
+    """The last instance if it has crashed, or "". Deregistering it dismisses the crash."""
+    problems: list[NodeProblem]
+    may_inspect: bool
+    """Whether the client may see who calls the service, and who has changed it."""
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):

@@ -17,6 +17,7 @@ from waypost.model import Instance, Query, _limits, validate_instance, validate_
 from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING_CHARS_MAX
 
 _LENGTHS: Final = {
+    "crash": _limits.WHY_CHARS_MAX // 2,  # The catalog adds a prefix.
     "external": _limits.NOTES_CHARS_MAX,
     **dict.fromkeys(("identities", "namespaces", "services"), _limits.ENTRIES_MAX),
     "jwt": JWT_CHARS_MAX,

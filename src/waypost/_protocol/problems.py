@@ -25,6 +25,7 @@ KINDS: Final = (
     "FewFilesLeft",
     "ComponentDown",
     "ServiceDown",
+    "ServiceDegraded",
     "CallsFailing",
     "CallsDisputed",
     "RolloutRolledBack",

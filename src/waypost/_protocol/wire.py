@@ -585,6 +585,8 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "rollouts",
         "traffic",
         "whoami",
+        "expected",
+        "service",
     ]
     service: ServiceName = ""
     id: InstanceId = ""

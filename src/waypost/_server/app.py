@@ -41,6 +41,7 @@ from waypost._server.features.checks.script_probe import Scripts
 from waypost._server.features.checks.silent_ports import SilentPorts
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.container import Features
+from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.features.diagnostics.node_metrics import metrics_of
 from waypost._server.features.diagnostics.node_reports import NodeReports
@@ -154,7 +155,8 @@ def build_features(
     registry.metrics.add(Notifications(node, webhooks).metrics)
 
     RefusedLogins(registry, issuers)
-    registry.metrics.add(Monitor(node, registry.unfiltered, traffic).agents.metrics)
+    missing = MissingServices(node, registry.unfiltered, traffic)
+    registry.metrics.add(Monitor(node, missing, traffic).agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(
         registry=registry,
@@ -175,7 +177,7 @@ def build_features(
         overdue=overdue,
         load_rounds=load_rounds,
         diagnostics=Diagnostics(
-            registry, NodeReports(node, peers, backup_schedule), traffic, controller
+            registry, NodeReports(node, peers, backup_schedule), traffic, controller, missing
         ),
         keys=KeyOperations(registry),
         overrides=OverrideOperations(registry),

@@ -100,7 +100,13 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
                 return MeasuredAsgi(app, name, meter, lambda: None)
             return MeasuredWsgi(app, name, meter)
 
-        server.app.wsgi = load
+        def halt(reason: str | None = None, exit_status: int = 0, halt: Any = server.halt) -> None:
+            """Stop the master, which gives up if a new worker cannot load the application."""
+            if exit_status:
+                registration.note_crash(f"gunicorn exited with code {exit_status}")
+            halt(reason, exit_status)
+
+        server.app.wsgi, server.halt = load, halt
         StopSignal(lambda: registration.stop(drain=True)).hold()
         registration.start(lambda: found if workers.has_started() else _NO_WORKER)
 

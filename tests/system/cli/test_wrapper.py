@@ -1,5 +1,6 @@
 """Tests for signals and process lifetimes under ``waypost register -- CMD``."""
 
+import json
 import os
 import signal
 import socket
@@ -172,6 +173,9 @@ def test_fatal_signal_deregisters_and_sets_the_exit_code(
 
         assert provider.wait().code == 128 + number
     assert ids(registry, "ends") == []
+    last = json.loads(cli.run("history", "ends", "--limit", "1", server=server).out)
+    killed = f"crashed: the program was killed by signal {number} (SIGUSR1)"
+    assert last["instance"]["why"] == (killed if name == "USR1" else "deregistered")
     assert not any(map(is_alive, program.pids()))
 
 

@@ -320,6 +320,16 @@ def fail_only_instance(lab: Lab) -> Iterator[NodeProcess]:
     lab.register(node, "orders", "healthy")
 
 
+@causes("ServiceDegraded", "warning")
+def declare_more_instances(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    lab.register(node, "orders")
+    (path := lab.folder / "waypost.toml").write_text("[services.orders]\nmin_instances = 2\n")
+    assert lab.run(node, "apply", str(path))[0] == 0
+    yield node
+    lab.register(node, "orders", "second")
+
+
 @causes("CallsFailing", "error")
 def fail_all_calls(lab: Lab) -> Iterator[NodeProcess]:
     node, is_repaired = lab.single(), threading.Event()

@@ -21,7 +21,7 @@ RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
 SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
-WITH_OWN_METRIC = {"ServiceDown", "CallsFailing", "AgentDown"} | {
+WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"} | {
     kind for kind in KINDS if kind.startswith("Rollout")
 }
 """The kinds whose alerts do not use ``waypost_problems``."""

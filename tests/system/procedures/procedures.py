@@ -266,7 +266,13 @@ def control_access(m: GuideMachines) -> None:
     m.run("a", compare)
 
 
-@procedure("scripted", "Take an instance out of use", "WaypostServiceDown", "WaypostLeasesExpiring")
+@procedure(
+    "scripted",
+    "Take an instance out of use",
+    "WaypostServiceDown",
+    "WaypostServiceDegraded",
+    "WaypostLeasesExpiring",
+)
 def drain_instance(m: GuideMachines) -> None:
     register, drain, undrain, deregister = commands("Take an instance out of use")
     m.run("a", register, server=m.admin)
@@ -275,10 +281,12 @@ def drain_instance(m: GuideMachines) -> None:
     assert "w1" in m.run("b", "waypost history NAME", "web").out
     assert "w1" in m.run("b", "waypost history --since 15m").out
     m.run("b", "waypost list checks NAME", "web")
+    assert "draining" in m.run("b", "waypost describe NAME", "web").out
     m.run("c", undrain)
     assert m.call("c", "resolve", "web").code == 0
     m.run("a", deregister)
     assert m.call("a", "resolve", "web").code == 1
+    m.run("a", "waypost dismiss NAME", "web")
 
 
 @procedure("scripted", "Put an instance into maintenance")

@@ -50,6 +50,11 @@ class Program(Protocol):
         """The exit code as a shell reports it (128 + N if killed by signal N)."""
         ...
 
+    @property
+    def crash(self) -> str:
+        """How the program has ended, or "" if it has succeeded or obeyed a forwarded signal."""
+        ...
+
     def pass_signals_on(self, but: Container[int]) -> None:
         """Start forwarding this process's signals to the program, except for those in ``but``."""
 
@@ -76,6 +81,7 @@ class _SupervisedProgram:
         self._writer = writer
         self._goes_on = goes_on
         self._stop_signals = 0
+        self._forwarded = set[int]()
         self.ended = asyncio.create_task(self._follow())
         """Its result is the exit status, or the negated number of the signal that killed it."""
 
@@ -83,6 +89,17 @@ class _SupervisedProgram:
     def exit_code(self) -> int:
         status = self.ended.result()
         return 128 - status if status < 0 else status
+
+    @property
+    def crash(self) -> str:
+        status = self.ended.result()
+        # A closed terminal and Ctrl-\ request a stop, although some servers survive these signals.
+        if self.exit_code - 128 in self._forwarded & {signal.SIGHUP, signal.SIGQUIT}:
+            return ""
+        if status >= 0:
+            return f"the program exited with code {status}" if status else ""
+        name = next((f" ({each.name})" for each in signal.Signals if each == -status), "")
+        return f"the program was killed by signal {-status}{name}"
 
     def send(self, number: int) -> None:
         """Send a signal to the program's main process, but not to its worker processes."""
@@ -118,6 +135,7 @@ class _SupervisedProgram:
         self._writer.close()
 
     def _pass_on(self, number: int) -> None:
+        self._forwarded.add(number)
         self.send(number)
         # Ctrl-Z must suspend the wrapper too, so that the shell can resume the job.
         if number == signal.SIGTSTP:

@@ -43,6 +43,7 @@ from waypost._client import signals
 from waypost._client.check import complete_checks
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
+from waypost._client.registration import note_crash
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 
@@ -205,7 +206,8 @@ def register(
     If you specify a program after --, this command runs it. The instance is registered once its
     port accepts connections, drained before the program is stopped, and deregistered when the
     program exits. Signals are forwarded to the program, and the program is terminated if this
-    command is killed.
+    command is killed. If the program is killed or fails without being asked to stop, the registry
+    records a crash.
 
     \b
     Exit codes: 0 stopped and deregistered, 3 registry unavailable,
@@ -357,6 +359,7 @@ class _Provider:
     async def _run(self, registry: waypost.Registry) -> int:
         task = asyncio.create_task(self._live(registry))
         signalled = asyncio.create_task(self._signals.get())
+        crash = ""
         while True:
             waiting: set[asyncio.Future[Any]] = {signalled}
             if self._program is not None:
@@ -365,8 +368,11 @@ class _Provider:
                 waiting.add(task)
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             if self._program is not None and self._program.ended.done():
-                if signalled.done():
+                if signalled.done() or not self._signals.empty():
                     warn(_ENDED_EARLY)
+                else:
+                    crash = self._program.crash
+                    await self._finish_attempt()
                 break
             if signalled.done():
                 await self._finish_attempt()
@@ -384,9 +390,12 @@ class _Provider:
         signalled.cancel()
         await _cancelled(task)
         if self._registration is not None:
+            note_crash(self._registration, crash)
             await self._registration.leave()
             if self._registration.state != "leaving":  # Otherwise, leave() has logged a warning.
-                self._report("deregistered", "Deregistered.")
+                self._report(
+                    "deregistered", f"Deregistered, because {crash}." if crash else "Deregistered."
+                )
         return exits.OK if self._program is None else self._program.exit_code
 
     async def _live(self, registry: waypost.Registry) -> int:

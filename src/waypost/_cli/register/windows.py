@@ -41,6 +41,10 @@ class WindowsProgram:
         # Before Python 3.12, sys.exit() accepts only signed 32-bit numbers on Windows.
         return ctypes.c_int32(self.ended.result()).value
 
+    @property
+    def crash(self) -> str:
+        return f"the program exited with code {self.exit_code}" if self.exit_code else ""
+
     def pass_signals_on(self, but: Container[int]) -> None:
         """Do nothing, because Windows has only signals that stop a program."""
 

@@ -65,6 +65,7 @@ from waypost._protocol.commands import (
 )
 from waypost._server.catalog import (
     checks,
+    crashes,
     declarations,
     downtime,
     draft,
@@ -113,6 +114,8 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
     if had_lanes or catalog.services.lanes:
         lanes.announce_changed_lanes(catalog)
+    if catalog.crashes:
+        crashes.review(catalog)
     if entry.changes:
         if catalog.releases:
             releases.hold_new_versions(catalog)

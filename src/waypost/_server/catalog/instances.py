@@ -13,6 +13,7 @@ instance is never visible without its checks.
 from msgspec.structs import replace
 
 from waypost._protocol.commands import (
+    WHY_CRASHED,
     Deregister,
     Outcome,
     ReapCheck,
@@ -23,7 +24,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import worst
 from waypost._protocol.unconfirmed import without_mark
-from waypost._server.catalog import overrides
+from waypost._server.catalog import crashes, overrides
 from waypost._server.catalog.checks import (
     CHECKS_MAX,
     instance_gone,
@@ -227,13 +228,16 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
 
 def deregister(catalog: Catalog, command: Deregister) -> Outcome:
     found = _find(catalog, command)
+    key = command.service, command.id
     if isinstance(found, Refused):
+        if not command.crash:
+            crashes.dismiss(catalog, key)
         return found
     author = catalog.identities.by_name.get(catalog.services.author.name)
-    key = command.service, command.id
     if author and author.grants.nomad and (owner := catalog.owners.owner_of(key)):
         catalog.applied.removed_by_nomad.append((key, owner))
-    remove(catalog, *found, WHY_DEREGISTERED)
+    why = WHY_CRASHED + command.crash if command.crash else WHY_DEREGISTERED
+    remove(catalog, *found, why, has_crashed=bool(command.crash))
     return 0
 
 
@@ -245,11 +249,13 @@ def reap_check(catalog: Catalog, command: ReapCheck) -> Outcome:
         return 0
     service = catalog.services.by_name[command.service]
     why = f"check {state.check.id!r} stayed critical"
-    remove(catalog, service, service[command.id], why)
+    remove(catalog, service, service[command.id], why, has_crashed=True)
     return 1
 
 
-def remove(catalog: Catalog, service: ServiceEntry, record: Record, why: str) -> None:
+def remove(
+    catalog: Catalog, service: ServiceEntry, record: Record, why: str, *, has_crashed: bool = False
+) -> None:
     """Remove an instance and its checks."""
     last = Record(
         record.instance,
@@ -261,6 +267,8 @@ def remove(catalog: Catalog, service: ServiceEntry, record: Record, why: str) ->
         catalog.revision,
     )
     catalog.services.remove(service, last)
+    if has_crashed or catalog.crashes:
+        crashes.note_removal(catalog, last, has_crashed=has_crashed)
     if catalog.overrides.layers:
         overrides.note_removed(catalog, (service.name, record.instance.id))
     if catalog.owners.owned:

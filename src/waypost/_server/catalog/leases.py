@@ -135,7 +135,7 @@ def sweep(catalog: Catalog, _: Sweep) -> Outcome:
 
 def _evict(catalog: Catalog, service: ServiceEntry, record: Record, why: str) -> None:
     catalog.note_eviction(record)
-    remove(catalog, service, record, why)
+    remove(catalog, service, record, why, has_crashed=True)
 
 
 def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:

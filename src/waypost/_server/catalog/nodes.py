@@ -88,9 +88,10 @@ def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
         for record in map(catalog.services.record, catalog.nodes.on(name))
         if not record.session and command.host in ("", record.instance.host)
     ]
+    is_reaped = catalog.services.author.is_node
     for record in records[:REMOVED_AT_ONCE]:
         service = catalog.services.by_name[record.instance.service]
-        remove(catalog, service, record, f"machine {name!r} is gone")
+        remove(catalog, service, record, f"machine {name!r} is gone", has_crashed=is_reaped)
     remaining = max(0, len(records) - REMOVED_AT_ONCE)
     if not (remaining or command.host):
         drop_node(catalog, DropNode(name))

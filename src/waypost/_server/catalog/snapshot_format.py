@@ -38,6 +38,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     39 Namespaces [39, [[namespace, declaration], ...]]
     45 Sources  [45, [[[kind, name], source], ...]]
     46 Releases [46, [[service, past versions], ...]]
+    47 Crashes  [47, [[service, [id, why, cluster time, owner]], ...]]
 
 The frames appear in this order:
 
@@ -78,7 +79,7 @@ from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
 from waypost._server.catalog.eviction import Bucket
 from waypost._server.catalog.history import CHANGES_MAX, Block, EntryChanges, History
 from waypost._server.catalog.rows import pack
-from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.state import Catalog, Crash
 from waypost._server.catalog.tables.checks import CheckedInstance, States
 from waypost._server.catalog.tables.events import UserEvent
 from waypost._server.catalog.tables.identities import ConsoleSession
@@ -240,6 +241,10 @@ class _Releases(msgspec.Struct, frozen=True, array_like=True, tag=46, gc=False):
     rows: list[tuple[ServiceName, Releases]]
 
 
+class _Crashes(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
+    rows: list[tuple[ServiceName, Crash]]
+
+
 class _Restored(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
     rows: list[tuple[str, int]]
 
@@ -319,6 +324,7 @@ _TableFrame = (
     | _Namespaces
     | _Sources
     | _Releases
+    | _Crashes
     | _Restored
 )
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
@@ -429,6 +435,8 @@ def _captured(
     sources = catalog.declarations.sources.copy()
     releases = catalog.releases.copy()
     table_rows += len(declared) + len(namespaces) + len(sources) + len(releases)
+    crashes = catalog.crashes.copy()
+    table_rows += len(crashes)
     head = _SnapshotHead(
         MAGIC,
         FORMAT,
@@ -463,6 +471,7 @@ def _captured(
         map(_Namespaces, _batches(namespaces.items())),
         map(_Sources, _batches(sources.items())),
         map(_Releases, _batches(releases.items(), _CHECKED_PER_FRAME)),
+        map(_Crashes, _batches(crashes.items())),
         map(_Restored, _batches(restores)),
         _rerouted_frames(catalog.rule_history) if with_history else (),
         _history_frames(catalog.history) if with_history else (),
@@ -840,6 +849,8 @@ class _Loader:
                 self._catalog.declarations.sources.update(payload.rows)
             case _Releases():
                 self._catalog.releases.update(payload.rows)
+            case _Crashes():
+                self._catalog.crashes.update(payload.rows)
             case _Restored():
                 for row in payload.rows:
                     self._catalog.restored_as, self._catalog.restored_ms = row

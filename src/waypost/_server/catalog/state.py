@@ -52,6 +52,15 @@ class Touched(msgspec.Struct):
     events: bool = False
 
 
+class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The crash of a service's last instance."""
+
+    id: InstanceId
+    why: str
+    at_ms: int
+    owner: str
+
+
 class Applied(msgspec.Struct):
     """The outcomes and effects of one log entry, collected while the entry is applied."""
 
@@ -80,6 +89,8 @@ class Applied(msgspec.Struct):
     """The identities that have presented an expired token to a node."""
     evicted: list[tuple[Record, str]] = []
     """The instances whose own or whose agent's lease has expired, each with its owner's name."""
+    crashed: list[Record] = []
+    """The last records of the instances that have crashed (see ``catalog.crashes``)."""
     removed_by_nomad: list[tuple[InstanceKey, str]] = []
     """The instances that an identity with a ``nomad`` grant removed, each with its owner's name."""
     withdrawn: list[InstanceKey] = []
@@ -149,6 +160,8 @@ class Catalog:
         self.nodes = NodeTable()
         self.overrides = OverrideTable()
         self.routing_rules: dict[ServiceName, RoutingRule] = {}
+        self.crashes: dict[ServiceName, Crash] = {}
+        """The services whose last instance has crashed, oldest first."""
         self.rule_history = RuleHistory()
         self.declarations = DeclarationTable()
         self.releases: dict[ServiceName, Releases] = {}

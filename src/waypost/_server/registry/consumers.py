@@ -1,34 +1,30 @@
-"""Track which consumers watch each service, and sample their load-balancing decisions.
+"""Track which consumers watch or look up each service, and sample their load-balancing decisions.
 
 A consumer reports a decision only when the node requests a sample. The node requests samples only
 while a user is viewing the sampled calls.
 """
 
 from collections import Counter
-from collections.abc import Callable
-from itertools import filterfalse
+from collections.abc import Callable, Container
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from waypost._balance.explanation import Choice
 from waypost._protocol.diagnostics import TrafficFigures
-from waypost._server.catalog.rows import unpack
-from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.tenants import SharedLimit
 from waypost.errors import Invalid
-from waypost.model import InstanceId, Record, ServiceName
+from waypost.model import ServiceName
+from waypost.model._limits import SERVICE_CHARS_MAX
 
-MISSED_MS: Final = 3_600_000
-"""How long a service without watchers is reported as missing after its last instance has expired.
+CALLED_S: Final = 45.0
+"""How long a lookup or a call that has found no instance is remembered.
 
-One hour gives an operator time to notice the problem, but does not list retired services forever.
+Most clients poll at least every 30 seconds, and a short burst ends before an alert would fire.
 """
-EMPTIED_MAX: Final = 200
-"""The maximum number of empty services to track, so that they can be reported as missing.
-
-The limit prevents short-lived service names from exhausting memory.
-"""
+LOOKUPS_MAX: Final = 1_000
+"""The number of unknown names to remember. A flood of other names does not displace them."""
 SAMPLED_CONSUMERS_MAX: Final = 16
 """The maximum number of consumers to sample per request.
 
@@ -60,10 +56,12 @@ class SampledCall(msgspec.Struct, frozen=True):
 class Consumer:
     """A service watch that belongs to a named consumer."""
 
-    __slots__ = ("is_requested", "name", "request_sample", "sample")
+    __slots__ = ("account", "is_requested", "name", "request_sample", "sample")
 
-    def __init__(self, name: Callable[[], str], request_sample: Callable[[], None]) -> None:
-        self.name, self.request_sample = name, request_sample
+    def __init__(
+        self, account: str, name: Callable[[], str], request_sample: Callable[[], None]
+    ) -> None:
+        self.account, self.name, self.request_sample = account, name, request_sample
         self.is_requested = False
         self.sample: tuple[float, Choice] | None = None
 
@@ -78,74 +76,33 @@ class Consumer:
             self.is_requested, self.sample = False, (monotonic(), _decode_choice(body))
 
 
-class _Emptied(NamedTuple):
-    until_ms: int
-    """The cluster time until which the service is missing even if no client watches it."""
-    lost: InstanceId | None
-    """The last instance, unless it left on purpose."""
-
-
-_RETIRED: Final = _Emptied(0, None)
-
-
-def is_drained(record: Record) -> bool:
-    """Return True if a provider or an operator has taken an instance out of use."""
-    return record.health == "draining" or record.instance.weight == 0
-
-
 class Consumers:
     def __init__(self) -> None:
         self.by_service: dict[ServiceName, dict[Consumer, None]] = {}
-        self._emptied: dict[ServiceName, _Emptied] = {}
-        """The services whose last instance was removed."""
+        self._lookups: dict[tuple[ServiceName, str], tuple[float, float]] = {}
+        """The times of each account's first and latest lookup of a service."""
+        self._shares = SharedLimit(LOOKUPS_MAX)
 
-    def note_emptied(self, applied: Applied, catalog: Catalog) -> None:
-        changed = applied.entry.services() if applied.rerouted else applied.changed
-        if emptied := list(filterfalse(catalog.services.by_name.__contains__, changed)):
-            now_ms = applied.entry.at_ms
-            last = {service: (author, row) for service, _, author, row in applied.entry.changes}
-            # If the last instance was deregistered explicitly, the service may have been retired on
-            # purpose. Such a service is reported as missing only while clients still watch it.
-            for service in emptied:
-                author, row = last[service]
-                self._emptied.pop(service, None)
-                if author.protocol:
-                    self._emptied[service] = _RETIRED
-                else:
-                    record = unpack(row)
-                    lost = None if is_drained(record) else record.instance.id
-                    self._emptied[service] = _Emptied(now_ms + MISSED_MS, lost)
-            if len(self._emptied) > EMPTIED_MAX:
-                # Short-lived services must not displace a service that has just expired.
-                names = sorted(self._emptied, key=lambda n: self._emptied[n].until_ms > now_ms)
-                for name in names[:-EMPTIED_MAX]:
-                    del self._emptied[name]
+    def note_lookup(self, service: ServiceName, account: str) -> None:
+        """Record that a client without a watch has looked up a service that has no instances."""
+        now_s, key = monotonic(), (service, account)
+        if key in self._lookups:
+            self._lookups[key] = self._lookups[key][0], now_s
+        elif len(service) <= SERVICE_CHARS_MAX and self._shares.take(account):
+            self._lookups[key] = now_s, now_s
 
-    def note_withdrawn(self, applied: Applied) -> None:
-        """Treat a service as retired if its last instance is deregistered after it has expired."""
-        for service, instance_id in applied.withdrawn:
-            if self._emptied.get(service, _RETIRED).lost == instance_id:
-                self._emptied[service] = _RETIRED
-
-    def note_usable(self, service: ServiceName) -> None:
-        """Forget that a service was empty, because it has a usable instance again."""
-        self._emptied.pop(service, None)
-
-    def is_lost(self, service: ServiceName) -> bool:
-        """Return True if a service's last instance expired or failed, and none has replaced it."""
-        return self._emptied.get(service, _RETIRED).lost is not None
-
-    def missing(self, catalog: Catalog, cluster_ms: int) -> list[ServiceName]:
-        """Return the services that have no instances but are expected to have some.
-
-        A service is included if it lost its last instance recently or if clients still watch it.
-        """
-        wanted = (
-            name
-            for name, (until_ms, _) in self._emptied.items()
-            if name in self.by_service or cluster_ms < until_ms
-        )
-        return [name for name in wanted if name not in catalog.services.by_name]
+    def repeated_lookups(
+        self, registered: Container[ServiceName], span_s: float
+    ) -> list[tuple[ServiceName, str]]:
+        """Forget the obsolete lookups, and return those that have lasted, with their accounts."""
+        since_s, repeated = monotonic() - CALLED_S, list[tuple[ServiceName, str]]()
+        for (service, account), (first_s, last_s) in list(self._lookups.items()):
+            if last_s < since_s or service in registered:
+                del self._lookups[service, account]
+                self._shares.add(account, -1)
+            elif last_s - first_s >= span_s:
+                repeated.append((service, account))
+        return repeated
 
     def add(self, service: ServiceName, consumer: Consumer) -> None:
         self.by_service.setdefault(service, {})[consumer] = None

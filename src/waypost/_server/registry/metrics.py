@@ -121,6 +121,12 @@ GROUPS: Final = {
             ("service",),
         ),
         Definition(
+            "waypost_service_min_instances",
+            "gauge",
+            "The declared minimum of instances that consumers may pick.",
+            ("service",),
+        ),
+        Definition(
             "waypost_services_unlisted", "gauge", "Services omitted from the per-service metrics."
         ),
         Definition(

@@ -220,7 +220,7 @@ class Node:
         """Apply a committed entry, respond to its clients, and notify the watchers."""
         applied = self.replica.committed(index, payload, request_id)
         self.commands_applied += sum(map(len, applied.outcomes))
-        self.observers.applied(index, applied, self.catalog)
+        self.observers.applied(index, applied)
         self.liveness.applied(applied)
         self.expired_instances.applied(applied)
         if applied.attributed and self.audit_trail is not None:

@@ -42,15 +42,12 @@ class Observers:
         """Callbacks that run after every log entry. They must be fast, because writes wait."""
         self._bookmarked_ns = self._trimmed_ns = now_ns
 
-    def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
+    def applied(self, index: Revision, applied: Applied) -> None:
         """Notify the caches, watchers and waiting requests of the changes in one log entry."""
-        if applied.withdrawn:
-            self.consumers.note_withdrawn(applied)
         if applied.changed:
             self.responses.forget(applied.changed)
             for listener in self.on_services_changed:
                 listener(applied.changed)
-            self.consumers.note_emptied(applied, catalog)
             self.watches.publish(applied.entry, applied.rerouted)
         self.check_events.applied(index, applied)
         for callback in self.on_applied:

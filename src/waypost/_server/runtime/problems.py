@@ -90,6 +90,11 @@ class Problems:
         problems = _collect((*self._readiness, *self._public, *filtered, *private))
         return sorted(problems, key=lambda problem: _ORDER[problem.severity])
 
+    def of_service(self, name: str, *, with_private: bool) -> list[NodeProblem]:
+        """Return the current problems that name a service, the most severe first."""
+        sources = (partial(source, name.__eq__, with_private) for source in self._filtered)
+        return sorted(_collect(sources), key=lambda problem: _ORDER[problem.severity])
+
     def critical(self) -> NodeProblem | None:
         """Return the first problem that makes the node unready, or None if the node is ready."""
         problems = _collect(self._readiness)

@@ -33,7 +33,13 @@ from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.namespace import DefaultNamespace
 from waypost._client.options import ConnectOptions
 from waypost._client.os_threads import Flag, refuse_eventlet, run_in_thread, start_thread
-from waypost._client.registration import Registration, RegistrationRequest, refusal_of, request_of
+from waypost._client.registration import (
+    Registration,
+    RegistrationRequest,
+    note_crash,
+    refusal_of,
+    request_of,
+)
 from waypost._client.registry import Registry, core_of
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import join_host_port
@@ -235,6 +241,11 @@ class ServerRegistration:
             if not self._is_searching:  # A probe of another program's port must not delay the exit.
                 self._has_ended.wait(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
         required.discard(self._readiness)
+
+    def note_crash(self, crash: str) -> None:
+        """Make the deregistration report that the server has crashed."""
+        if self._registration is not None:
+            note_crash(self._registration, crash)
 
     def report_only(self) -> None:
         """Start reporting this process's requests without registering an instance.

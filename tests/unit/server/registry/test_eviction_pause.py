@@ -19,6 +19,7 @@ from waypost._protocol.commands import (
     SetRouting,
     decode_part,
 )
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
@@ -539,3 +540,14 @@ def test_service_is_scanned_once_per_tick_while_connections_break(
     cluster.run(0.5)
 
     assert scan.call_count == 1
+
+
+def test_instances_in_lanes_neither_cause_a_pause_nor_count_as_expired_leases() -> None:
+    cluster = Cluster()
+    cluster.catalog.declarations.services["web"] = DeclaredService(lanes=True)
+    silence([*cluster.provide("web~fix", 4), *cluster.provide("web", 1)])
+
+    cluster.run(12)
+
+    assert (cluster.paused, cluster.registered("web~fix"), cluster.registered("web")) == ({0}, 0, 0)
+    assert sum(node.expired for node in cluster.nodes.values()) == 1

@@ -31,6 +31,8 @@ from waypost._server.api.http_server.responses import BufferedResponse, Header, 
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.container import Features
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
+from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.restores import RECENT
@@ -175,11 +177,29 @@ class Call:
         The service's instances may come from other sites. Return the index for the response, the
         resolved service name, and the ``ConsulState`` of each site to read from.
         """
-        state, query = self.state, self.query
+        query = self.query
         reads = self.reads if query.datacenter else self.reads.across_sites()
         if name != OWN_SERVICE and reads.awaits_providers(name):
             # Consul's clients recognize the first words as a temporary error, and keep their lists.
             raise ConsulError(500, f"No cluster leader: {RECENT}")
+        if query.datacenter or not reads.catalog.shows(name) or reads.catalog.service(name):
+            return await self._read_service(name)
+        consumers, account = (
+            self.features.registry.node.observers.consumers,
+            identity_name(PRINCIPAL.get()),
+        )
+        consumers.note_lookup(name, account)
+        # A blocking query is a watch, which may last for minutes.
+        consumers.add(
+            name, consumer := Consumer(account, lambda: account or "consul", lambda: None)
+        )
+        try:
+            return await self._read_service(name)
+        finally:
+            consumers.remove(name, consumer)
+
+    async def _read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
+        state, query = self.state, self.query
         if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
             return await self.read(state.topic_at_site(name, query.index)), name, [state]
         across = self.reads.across_sites()

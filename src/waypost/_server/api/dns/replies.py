@@ -172,8 +172,13 @@ class Replies:
         now_s: Callable[[], float],
         *,
         forwards: bool = False,
+        on_unknown: Callable[[tuple[str, ...]], None] = lambda _: None,
     ) -> None:
-        """Create an empty cache. ``random`` must return numbers in the range [0, 1)."""
+        """Create an empty cache. ``random`` must return numbers in the range [0, 1).
+
+        ``on_unknown`` receives the services that a query may mean if none of them is registered.
+        """
+        self._on_unknown = on_unknown
         self._now_s = now_s
         self._known = known
         self._zone = zone
@@ -229,6 +234,8 @@ class Replies:
 
     def _next(self, data: bytes, cached: _CachedReply) -> bytes:
         """Return the cached reply to a query, using the next permutation of its records."""
+        if not cached.answer.considered and cached.answer.services:
+            self._on_unknown(cached.answer.services)
         cached.turn += 1
         if cached.wants_order:
             self._reshuffle(cached)

@@ -88,6 +88,7 @@ class DnsServer:
             random,
             time.monotonic,
             forwards=self._forwarder is not None,
+            on_unknown=self._note_unknown,
         )
         self._reply_rate = ReplyRate(time.monotonic, random)
         self._datagrams: list[Datagrams] = []
@@ -95,6 +96,10 @@ class DnsServer:
         self._tls_listener: TlsListener | None = None
         self._connections: set[DnsConnection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
+
+    def _note_unknown(self, services: tuple[str, ...]) -> None:
+        # The other meanings of a name treat its first labels as a tag, which few clients use.
+        self._registry.node.observers.consumers.note_lookup(services[0], DNS)
 
     async def start(self) -> tuple[str, int]:
         """Start listening and return the bound host and port."""

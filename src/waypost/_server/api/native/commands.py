@@ -87,6 +87,8 @@ def _validate(command: ServiceCommand, node: Node, session: ConnectionSession) -
     """Apply the rules that a command has in addition to the size limits of its fields."""
     if isinstance(command, Deregister | SetHealth):
         validate_instance_id(command.id)
+    if isinstance(command, Deregister) and command.crash:
+        validate_why(command.crash)
     if isinstance(command, SetRouting):
         validate_split(command)
     if isinstance(command, Override):

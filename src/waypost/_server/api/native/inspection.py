@@ -51,6 +51,11 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             return msgspec.json.encode(await diagnostics.service_traffic(service))
         case "whoami":
             return msgspec.json.encode(_whoami(features.registry.node))
+        case "expected":
+            return msgspec.json.encode(await diagnostics.expected())
+        case "service":
+            await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
+            return msgspec.json.encode(await diagnostics.details(validate_service(request.service)))
         case "overview":
             return msgspec.json.encode(
                 await diagnostics.overview(features.registry.status(), request.limit)

@@ -303,7 +303,7 @@ class NativeWatches:
         if watch.consumer and service:
             name = partial(self.consumer_name, principal, watch.consumer[:CONSUMER_CHARS_MAX])
             request_sample = partial(self._connection.send, wire.WHICH, watch_id, b"")
-            native.consumer = Consumer(name, request_sample)
+            native.consumer = Consumer(identity_name(principal), name, request_sample)
             self._node.observers.consumers.add(service, native.consumer)
 
     def _resume_at(self, watch: wire.Watch) -> int:

@@ -35,7 +35,9 @@ class XdsConsumer:
         self._services: set[ServiceName] = set()
         self._listed: set[ServiceName] = set()
         # An xDS client cannot report its load-balancing decisions.
-        self._consumer = Consumer(lambda: self._identity or self._name or "xds", lambda: None)
+        self._consumer = Consumer(
+            self._identity, lambda: self._identity or self._name or "xds", lambda: None
+        )
         self._is_recorded = False
 
     def update(self, name: str) -> None:

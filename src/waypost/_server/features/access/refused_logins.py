@@ -68,6 +68,8 @@ class RefusedLogins:
         self._note(name, RENEWAL_S if rule_name_of(name) else 0)
 
     def _note(self, name: str, grace_s: float = 0) -> None:
+        if self._node.catalog.identities.is_lane_user(name):
+            return
         now_s, before = self._now_s(), self._refusals.pop(name, None)
         counts_from_s = min(now_s + grace_s, before.counts_from_s if before else inf)
         self._refusals[name] = _Refusal(now_s, counts_from_s, self._valid_until_ms(name))

@@ -10,23 +10,23 @@ from itertools import islice, repeat
 from statistics import median
 from typing import Final, Literal
 
+from waypost._protocol.diagnostics import Cause
 from waypost._protocol.health_checks import MAINTENANCES
 from waypost._protocol.identities import ANYONE
-from waypost._protocol.problems import NodeProblem
+from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.traffic import sources_text
+from waypost._server.catalog.crashes import is_drained
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.agents import AgentSurvey
-from waypost._server.features.diagnostics.node_reports import missing_services
+from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.registry.consumers import is_drained
 from waypost._server.registry.node import Node
-from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.problems import NAMES_MAX, Shows, listed
 from waypost._server.runtime.scheduler import scheduler
 from waypost._server.transport.fd_limits import files_max
-from waypost.model import Record, Revision, ServiceName, is_pickable, is_resolvable
+from waypost.model import Record, Revision, ServiceName, is_lane, is_pickable, is_resolvable
 
 WINDOW_NS: Final = 15 * 60 * 1_000_000_000
 """How long elections, expired leases and slow syncs are counted.
@@ -56,9 +56,21 @@ _SCAN_PAUSE_TICKS: Final = 10
 _SURVEY_NS: Final = 1_000_000_000
 """The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
 
-_State = Literal["lost", "suspect", "out of use"]
-"""The reason why a service has no healthy instance."""
-_MESSAGES: Final[dict[_State, str]] = {
+_State = Literal["lost", "suspect", "out of use", "too few"]
+"""The reason why a service has no healthy instance, or fewer than its declared minimum."""
+_MESSAGES: Final[dict[_State | Cause, str]] = {
+    "crashed": (
+        "There is no instance of {}, because the last one has crashed or expired. Run "
+        "'waypost describe NAME' to see why, or 'waypost dismiss NAME' if the service is retired."
+    ),
+    "declared": (
+        "There is no instance of {}, which the configuration declares. Start an instance, or "
+        "remove the declaration with 'waypost apply --prune'."
+    ),
+    "called": (
+        "There is no instance of {}, which clients are calling. Start an instance, or run "
+        "'waypost describe NAME' to find the callers."
+    ),
     "lost": (
         "There is no usable instance of {}, because the instances have expired or are critical. "
         "Run 'waypost history NAME' and 'waypost list checks NAME' to see why."
@@ -71,7 +83,13 @@ _MESSAGES: Final[dict[_State, str]] = {
         "There is no usable instance of {}, because the instances are starting or were taken out "
         "of use. If that was not intended, run 'waypost history NAME' to see the changes."
     ),
+    "too few": (
+        "There are fewer usable instances of {} than the configuration declares. Start more, or "
+        "run 'waypost describe NAME' to see why."
+    ),
 }
+_ERRORS: Final = ("crashed", "declared", "lost")
+"""The states that are errors. A called service is not, because any client can invent a name."""
 
 
 class RecentIncrease:
@@ -95,8 +113,8 @@ class RecentIncrease:
 class Monitor:
     """Checks a node periodically, and adds the results to the node's problems."""
 
-    def __init__(self, node: Node, view: ReadView, traffic: Traffic) -> None:
-        self._node, self._view, self._traffic = node, view, traffic
+    def __init__(self, node: Node, missing: MissingServices, traffic: Traffic) -> None:
+        self._node, self._missing, self._traffic = node, missing, traffic
         self.agents = AgentSurvey(node)
         self._rollouts = RolloutSurvey(node)
         self._survey_at_ns: int | None = 0
@@ -106,17 +124,16 @@ class Monitor:
         self._changed = set(node.catalog.services.by_name)
         self._down: dict[ServiceName, _State] = {}
         self._evicted_from: set[ServiceName] = set()
-        """The registered services in which a usable instance expired, until the scan finds one."""
+        """The services in which a usable instance has crashed, until the scan finds another."""
         self._scan = self._scan_changed()
         node.observers.on_services_changed.append(self._changed.update)
         node.observers.on_applied.append(self._note_evictions)
         node.on_tick.extend((self._continue_scan, self._begin_survey))
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
-        node.problems.add_filtered(self._check_calls)
-        node.problems.add_filtered(self._rollouts.problems)
-        for source in (self._check_services, self.agents.problems):
-            node.problems.add(source, is_private=True)
+        for filtered in (self._check_services, self._check_calls, self._rollouts.problems):
+            node.problems.add_filtered(filtered)
+        node.problems.add(self.agents.problems, is_private=True)
 
     def _check_elections(self) -> Iterator[NodeProblem]:
         if (count := self._elections.update(self._node.clock())) > ELECTIONS_MAX:
@@ -144,24 +161,19 @@ class Monitor:
             )
             yield NodeProblem("SlowDisk", "warning", message)
 
-    def _check_services(self) -> Iterator[NodeProblem]:
+    def _check_services(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
         if self._node.is_cut_off:
             return
-        states = self._down.copy()
-        for name in missing_services(self._node):
-            states[name] = "lost" if self._node.observers.consumers.is_lost(name) else "out of use"
+        states: dict[ServiceName, _State | Cause] = {**self._down, **self._missing.causes()}
         for state, message in _MESSAGES.items():
-            if names := sorted(name for name, each in states.items() if each == state):
-                yield NodeProblem(
-                    "ServiceDown",
-                    "error" if state == "lost" else "warning",
-                    message.format(listed(names)),
-                    state,
-                )
+            if names := sorted(name for name in states if states[name] == state and shows(name)):
+                kind = "ServiceDegraded" if state == "too few" else "ServiceDown"
+                severity: Severity = "error" if state in _ERRORS else "warning"
+                yield NodeProblem(kind, severity, message.format(listed(names)), state)
 
     def _note_evictions(self, _: Revision, applied: Applied) -> None:
-        for record, _owner in applied.evicted:
-            if is_resolvable(record) and record.instance.service in applied.changed:
+        for record in applied.crashed:
+            if is_resolvable(record):
                 self._evicted_from.add(record.instance.service)
 
     def _check_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
@@ -195,16 +207,14 @@ class Monitor:
             scheduler().run(self._survey())
 
     def _survey(self) -> Iterator[None]:
-        node, view = self._node, self._view
-        missing = set(missing_services(node))
+        missing = self._missing
 
         def exists(name: ServiceName) -> bool:
-            if name in node.catalog.services.by_name or name in missing:
-                return True
-            return not view.is_local(name) and bool(view.locate(name).instances)
+            return missing.has_instances(name) or missing.cause_of(name) in ("declared", "crashed")
 
         try:
             yield from self._traffic.judge_calls(exists)
+            yield from missing.update()
             yield from self.agents.update()
             yield from self._rollouts.update()
         finally:
@@ -221,24 +231,24 @@ class Monitor:
         while True:
             while self._changed:
                 name = self._changed.pop()
-                state = yield from self._state_of(name)
+                state = None if is_lane(name) else (yield from self._state_of(name))
                 if state is None:
                     self._down.pop(name, None)
                 else:
                     self._down[name] = state
-                if state in (None, "suspect") and name not in self._changed:
+                if state in (None, "suspect", "too few") and name not in self._changed:
                     self._evicted_from.discard(name)
-                    if name in self._node.catalog.services.by_name:
-                        self._node.observers.consumers.note_usable(name)
                 yield False
             yield from repeat(True, _SCAN_PAUSE_TICKS)
 
     def _state_of(self, name: ServiceName) -> Generator[bool, None, _State | None]:
-        """Return a service's state, or None if it has a healthy instance or no instance at all."""
+        """Return a service's state, or None if it has enough healthy instances or none at all."""
         state: _State | None = None
-        has_expired = name in self._evicted_from or self._node.observers.consumers.is_lost(name)
+        has_expired = name in self._evicted_from or self._missing.crash_of(name) is not None
+        declared, healthy = self._node.catalog.declarations.services.get(name), 0
         for record in self._node.catalog.records(name):
-            if is_pickable(record):
+            healthy += is_pickable(record)
+            if healthy and (declared is None or healthy >= declared.min_instances):
                 return None
             if is_resolvable(record) or state == "suspect":
                 state = "suspect"
@@ -247,7 +257,7 @@ class Monitor:
             else:
                 state = state or "out of use"
             yield False
-        return state
+        return "too few" if healthy else state
 
     def _has_failed(self, record: Record) -> bool:
         if record.health != "critical" or is_drained(record):

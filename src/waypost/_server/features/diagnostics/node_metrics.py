@@ -86,6 +86,7 @@ def _load_metrics(node: Node, files: Files) -> list[Metric]:
 
 
 def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
+    worst_first = [each for each in worst_first if each.state != "absent"]
     some = worst_first[:SERVICES_MAX]
     by_health = [
         ({"service": each.service, "health": health}, float(count))
@@ -93,7 +94,9 @@ def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
         for health, count in each.by_health.items()
     ]
     pickable = [({"service": each.service}, float(each.pickable)) for each in some]
+    minimums = [({"service": e.service}, float(e.min_instances)) for e in some if e.min_instances]
     return [
+        metric("waypost_service_min_instances", minimums),
         metric("waypost_service_instances", by_health),
         metric("waypost_service_pickable", pickable),
         metric("waypost_services_unlisted", len(worst_first) - len(some)),

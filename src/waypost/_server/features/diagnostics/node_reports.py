@@ -53,16 +53,10 @@ class NodeReport(msgspec.Struct, omit_defaults=True):
     on_disk: int
     committed: int
     clock_ms: float
-    missing: list[str] = []
-    """The services that have lost all instances (see ``Consumers.missing``)."""
     events: list[ConsensusEvent] = []
     dependencies: list[Dependency] = []
     calls: list[SampledCall] = []
     details: NodeDetails | None = None
-
-
-def missing_services(node: Node) -> list[str]:
-    return node.observers.consumers.missing(node.catalog, node.writes.cluster_ms(node.clock()))
 
 
 class NodeReports:
@@ -94,14 +88,14 @@ class NodeReports:
             details=details,
         )
         match topic:
-            case "state" | "details":
-                report.missing = missing_services(node)
             case "consensus":
                 report.events = [*engine.trace.events, *engine.trace.writes]
             case "dependencies":
                 report.dependencies = node.observers.consumers.dependencies()
             case "calls":
                 report.calls = node.observers.consumers.samples(subject)
+            case "state" | "details":
+                pass
         return report
 
     async def _details(self) -> NodeDetails:

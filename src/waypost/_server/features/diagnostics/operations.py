@@ -14,22 +14,24 @@ from waypost._protocol.diagnostics import (
     Overview,
     PastChanges,
     PastService,
+    ServiceDetails,
     ServiceHealth,
     ServiceTraffic,
     TrafficFigures,
     TrafficList,
+    state_of,
 )
 from waypost._protocol.routing import split_of
 from waypost._server.catalog.permissions import may_request
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.agents import AgentHealth, agents_of
-from waypost._server.features.diagnostics.failures import FAILING, failures_of
+from waypost._server.features.diagnostics.failures import FAILING, explain, failures_of
+from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.node_metrics import metrics_of_services
 from waypost._server.features.diagnostics.node_reports import (
     NodeDetails,
     NodeReport,
     NodeReports,
-    missing_services,
 )
 from waypost._server.features.diagnostics.ranking import ORDERS, has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
@@ -38,7 +40,6 @@ from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.store import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import (
-    called_but_unknown,
     consumer_traffic,
     service_traffic,
     traffic_list,
@@ -105,7 +106,9 @@ class Diagnostics:
         reports: NodeReports,
         traffic: Traffic,
         rollouts: RolloutController,
+        missing: MissingServices,
     ) -> None:
+        self._missing = missing
         self._registry = registry
         self._node = registry.node
         self._reports = reports
@@ -162,17 +165,10 @@ class Diagnostics:
         included. The first ``offset`` services are skipped.
         """
         reports = await self._reports.gather("state")
-        missing = {each for report in reports for each in report.missing}
         catalog = self._registry.visible().catalog
-
-        def is_unlisted(each: str) -> bool:
-            is_wanted = name.lower() in each and catalog.shows(each)
-            return is_wanted and each not in missing and catalog.service_revision(each) is None
-
-        missing.update(await called_but_unknown(self._traffic, is_unlisted) if limit else ())
-        services = await self.worst_first(missing, name, query, order) if limit else []
-        down = sum(not each.pickable for each in services)
-        degraded = sum(0 < each.pickable < each.instances for each in services)
+        services = await self.worst_first(name, query, order) if limit else []
+        down = sum(each.state == "down" for each in services)
+        degraded = sum(each.state == "degraded" for each in services)
         principal = PRINCIPAL.get()
         may_see = (
             principal is None
@@ -225,10 +221,10 @@ class Diagnostics:
         return failures
 
     async def worst_first(
-        self, missing: set[str], name: str = "", query: Query | None = None, order: str = "health"
+        self, name: str = "", query: Query | None = None, order: str = "health"
     ) -> list[ServiceHealth]:
         catalog, part = self._registry.visible().catalog, name.lower()
-        known = dict.fromkeys([*filter(catalog.shows, sorted(missing)), *catalog.service_names()])
+        known = dict.fromkeys([*self._expected_names(), *catalog.service_names()])
         names = [each for each in known if part in each]
         if query is not None:
             names = await self._matching(names, query)
@@ -236,14 +232,51 @@ class Diagnostics:
         if active := {each for each, rule in rules if rule.rollout and rule.rollout.is_active}:
             # The ranking is stable, so a rollout comes first among equally healthy services.
             names.sort(key=active.__contains__, reverse=True)
-        health = self._node.observers.responses.health
-        found = [await health(each) async for each in cooperatively(names)]
+        found = [await self._health(each) async for each in cooperatively(names)]
         ranked = await sorted_cooperatively(await self._with_traffic(found), ORDERS[order])
         return [each async for each in cooperatively(ranked)]
 
+    def _expected_names(self) -> list[str]:
+        """Return the visible services that are declared or missing."""
+        names = {*self._missing.causes(), *self._node.catalog.declarations.services}
+        return sorted(filter(self._registry.visible().catalog.shows, names))
+
+    async def expected(self) -> list[ServiceHealth]:
+        """Return the state of the services that are declared, or are down without instances."""
+        self._require("")
+        return [await self._health(name) async for name in cooperatively(self._expected_names())]
+
+    async def details(self, service: str) -> ServiceDetails:
+        """Return the state of a service, with its declaration and its problems."""
+        self._node.admit("list")
+        require_request(wire.RESOLVE, "describe", service)
+        health, crash = await self._health(service), self._missing.crash_of(service)
+        declared = self._node.catalog.declarations.services.get(service)
+        if declared and declared.rollout:
+            declared = msgspec.structs.replace(declared, rollout=declared.rollout.anonymous())
+        problems = self._node.problems.of_service(service, with_private=_may_inspect(service))
+        crashed_id = crash.id if crash else ""
+        return ServiceDetails(health, declared, crashed_id, problems, _may_inspect(service))
+
+    async def _health(self, name: str) -> ServiceHealth:
+        health, catalog = await self._node.observers.responses.health(name), self._node.catalog
+        declared, lanes = catalog.declarations.services.get(name), catalog.lanes(name)
+        if 0 < health.pickable == health.instances and not (declared or lanes):
+            return health
+        minimum, cause = declared.min_instances if declared else None, self._missing.cause_of(name)
+        state = state_of(health.instances, health.pickable, minimum or 0)
+        health = msgspec.structs.replace(
+            health,
+            state=state if health.instances or cause else "absent",
+            cause=cause,
+            min_instances=minimum,
+            lanes=lanes,
+        )
+        return msgspec.structs.replace(health, why=explain(health, self._missing.crash_of(name)))
+
     async def service_metrics(self) -> list[Metric]:
         """Return the metrics of the services that the principal may resolve."""
-        services = await self.worst_first(set(missing_services(self._node)))
+        services = await self.worst_first()
         shows = self._registry.visible().catalog.shows
         traffic = await traffic_metrics(self._traffic, shows)
         rollouts = await rollout_metrics(self._node, self._rollouts, shows)
@@ -322,9 +355,7 @@ class Diagnostics:
                 if _may_inspect(each.service):
                     counts[shown_as(each.consumer), each.service] += each.processes
         names = sorted({name for pair in counts for name in pair if shows(name)})
-        services = [
-            await self._node.observers.responses.health(name) async for name in cooperatively(names)
-        ]
+        services = [await self._health(name) async for name in cooperatively(names)]
         figures: dict[tuple[str, str], TrafficFigures] = {}
         async for service in cooperatively({service for _, service in counts}):
             if window := self._traffic.store.window(service):

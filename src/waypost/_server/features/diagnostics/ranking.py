@@ -26,10 +26,12 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     # Failing calls come before unusable instances, which consumers avoid. Exact traffic figures
     # have no influence, because the lines would keep changing places.
     return (
-        service.pickable > 0,
+        service.pickable > 0 or service.state == "absent",
+        service.cause == "called",  # Any client can invent such a name.
         not _is_severe(service),
         not has_bad_calls(service),
-        service.pickable / (service.instances or 1),
+        service.state == "absent",
+        service.pickable / max(service.instances, service.min_instances or 0, 1),
         "warning" not in service.by_health,
         service.traffic is None,
     )

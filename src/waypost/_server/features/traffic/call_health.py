@@ -18,13 +18,15 @@ only as far as no consumer reports them, which covers the callers that send no r
 from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import pairwise
+from math import inf
 from typing import Final, NamedTuple
 
 from waypost._protocol.traffic import REPORT_S, CallCounts
 from waypost._server.features.traffic.store import ROWS_MAX, Unreported
+from waypost._server.registry.consumers import CALLED_S
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit, tenant_of
-from waypost.model import ServiceName
+from waypost.model import ServiceName, is_lane
 
 FAILED_MIN: Final = 5
 """The number of failed calls that an identity needs to vote against a service. Fewer are noise."""
@@ -67,12 +69,14 @@ class _Finding(NamedTuple):
 class _Vote:
     """The latest calls of one identity to one service."""
 
-    __slots__ = ("has_answers", "is_failing", "periods", "until_s")
+    __slots__ = ("has_answers", "is_failing", "periods", "unrouted_s", "until_s")
 
     def __init__(self) -> None:
         self.periods: list[_Period] = []
         self.is_failing = self.has_answers = False
         self.until_s = 0.0
+        self.unrouted_s = -inf
+        """The time of the latest call that found no instance."""
 
     def add(self, counts: CallCounts, now_s: float) -> None:
         periods, period = self.periods, _Period(now_s, counts.answered, counts.failed)
@@ -81,6 +85,7 @@ class _Vote:
             began_s, answered, failed = periods.pop()
             period = _Period(began_s, answered + counts.answered, failed + counts.failed)
         periods.append(period)
+        self.unrouted_s = now_s if counts.no_instance else self.unrouted_s
         del periods[:-_PERIODS_MAX]
         gap_s = max((b.began_s - a.began_s for a, b in pairwise(periods)), default=0)
         self.until_s = now_s + min(max(VOTE_MIN_S, 2 * gap_s), VOTE_MAX_S)
@@ -106,13 +111,17 @@ class CallHealth:
         """The failing services as of the latest ``judge``, each with an identity that says so."""
         self.disputed: dict[ServiceName, str] = {}
         """The disputed services, in the same form."""
+        self.unrouted: list[tuple[ServiceName, str]] = []
+        """The services in which recent calls found no instance, each with the calling identity."""
         self._votes: dict[ServiceName, dict[str, _Vote]] = {}
         self._known: set[ServiceName] = set()
         """The services that have existed at some time since their first vote."""
         self._limit = SharedLimit(ROWS_MAX)
 
     def add(self, identity: str, service: ServiceName, counts: CallCounts, now_s: float) -> None:
-        """Add the calls of a validated report."""
+        """Add the calls of a validated report. The calls to a lane do not count."""
+        if is_lane(service):
+            return
         vote = self._votes.get(service, {}).get(identity)
         if vote is None:
             if not self._limit.take(identity):
@@ -128,12 +137,15 @@ class CallHealth:
     ) -> Steps[None]:
         """Update ``failing`` and ``disputed``, and forget the identities that no longer call."""
         failing, disputed = list[_Finding](), list[_Finding]()
+        unrouted = list[tuple[ServiceName, str]]()
         for service, votes in list(self._votes.items()):
             if service not in self._known and exists(service):
                 self._known.add(service)
             accusers, defenders = dict[str, str](), set[str]()
             for identity, vote in list(votes.items()):
                 tenant = tenant_of(identity)
+                if now_s - vote.unrouted_s < CALLED_S:
+                    unrouted.append((service, identity))
                 if now_s - vote.periods[-1].began_s > FORGET_S:
                     del votes[identity]
                     self._limit.add(identity, -1)
@@ -154,11 +166,12 @@ class CallHealth:
                 self._known.discard(service)
         accused, ranks = {each.service for each in failing}, Counter[str]()
         for service, (owner, errors, served) in unreported.items():
-            if service not in accused and round(errors) >= max(FAILED_MIN, FAILED_SHARE * served):
+            is_failing = round(errors) >= max(FAILED_MIN, FAILED_SHARE * served)
+            if is_failing and service not in accused and not is_lane(service):
                 ranks[tenant_of(owner)] += 1
                 failing.append(_Finding(ranks[tenant_of(owner)], service, PROVIDERS))
             yield
-        self.failing = _first(failing)
+        self.failing, self.unrouted = _first(failing), unrouted
         self.disputed = _first([each for each in disputed if each.service not in self.failing])
 
 

@@ -30,8 +30,7 @@ from waypost._server.features.traffic.store import (
 from waypost._server.features.traffic.sums import Sums, merge, total_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost._server.tenants import in_turns
-from waypost.model import ServiceName
+from waypost.model import ServiceName, is_lane
 
 EXPORTED_MAX: Final = 1_000
 """The maximum number of versions, times their sources, in the metrics. It bounds cardinality."""
@@ -39,8 +38,6 @@ _EXPORTED_BUCKETS: Final = range(6, 60, BUCKETS_PER_DOUBLING)
 """The buckets that Prometheus receives, which double from 0.4 ms to 52 s."""
 _NO_INSTANCE_LABEL: Final = "(no instance)"
 """The version of the calls that found no instance. An error rate must include them."""
-UNKNOWN_LISTED_MAX: Final = 10
-"""The number of called but unknown services in the overview, which must not hide the real ones."""
 _K = TypeVar("_K", str, tuple[str, str])
 
 
@@ -51,15 +48,6 @@ async def traffic_list(traffic: Traffic, shows: Callable[[str], bool]) -> Traffi
         if shows(name) and (summary := store.summary(name)) is not None:
             services[name] = summary
     return TrafficList(traffic.is_collected, _has_dropped(traffic), services)
-
-
-async def called_but_unknown(traffic: Traffic, accepts: Callable[[str], bool]) -> list[ServiceName]:
-    """Return some names whose calls have found no instance, from every tenant in turn."""
-    store, found = traffic.store, list[tuple[ServiceName, str]]()
-    async for name, service in cooperatively(list(store.services.items())):
-        if any(NO_VERSION in slot.versions for slot in service.recent.values()) and accepts(name):
-            found.append((name, service.owner))
-    return [name for name, _ in in_turns(found, lambda each: each[1])[:UNKNOWN_LISTED_MAX]]
 
 
 def _has_dropped(traffic: Traffic) -> bool:
@@ -174,7 +162,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     samples = defaultdict[str, list[tuple[dict[str, str], float]]](list)
     unlisted, store = 0, traffic.store
     async for name, version, source, sums in cooperatively(store.own_counts()):
-        if not shows(name):
+        if is_lane(name) or not shows(name):
             continue
         if len(samples["requests"]) == EXPORTED_MAX:
             unlisted += 1
@@ -189,7 +177,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
             for status, count in sums.by_status().items():
                 samples["statuses"].append((labels | {"status": status}, count))
     async for name in cooperatively(list(store.services)):
-        if not shows(name) or (summary := store.summary(name)) is None:
+        if is_lane(name) or not shows(name) or (summary := store.summary(name)) is None:
             continue
         if summary.is_disputed:
             samples["disputed"].append(({"service": name}, 1))

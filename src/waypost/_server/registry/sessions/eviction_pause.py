@@ -63,7 +63,7 @@ from waypost._server.registry.sessions.silences import (
     Subject,
 )
 from waypost._server.registry.sessions.silent_versions import SilentVersions, silent_versions
-from waypost.model import InstanceKey, ServiceName, is_pickable, is_resolvable
+from waypost.model import InstanceKey, ServiceName, is_lane, is_pickable, is_resolvable
 
 TOGETHER_MIN: Final = 3
 """The number of providers that must fall silent together to start a pause.
@@ -389,7 +389,10 @@ class EvictionPause:
     # Bookkeeping
 
     def _instances_of(self, subject: Subject) -> list[InstanceKey]:
-        """Return the instances that depend on a subject, except drained and unconfirmed ones."""
+        """Return the instances that depend on a subject, except those that serve nobody.
+
+        Drained and unconfirmed instances, and those in a lane, neither cause a pause nor are kept.
+        """
         catalog = self._catalog()
         if isinstance(subject, str):
             session = catalog.sessions.find(subject)
@@ -399,7 +402,8 @@ class EvictionPause:
         else:
             record = (catalog.service(subject[0]) or {}).get(subject[1])
             records = [] if record is None else [record]
-        return [key_of(r) for r in records if r.health != "draining" and not is_unconfirmed(r)]
+        keys = (key_of(r) for r in records if r.health != "draining" and not is_unconfirmed(r))
+        return [key for key in keys if not is_lane(key[0])]
 
     def _learn(self, report: ReportSilence) -> None:
         now_ns, known = self._clock(), self._silences.get(report.subject)

@@ -31,6 +31,7 @@ from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
+from waypost.model import is_lane
 
 log = logging.getLogger("waypost.server")
 
@@ -83,7 +84,7 @@ class Liveness:
         self.pause = EvictionPause(lambda: writes.catalog, clock)
         self.sessions = OwnedSessions(name, self._propose, self.pause)
         self.expired = 0
-        """The number of sessions that this node has expired."""
+        """The number of sessions that this node has expired, without those in lanes."""
         owners = NodeSessions(self._owner_names, self._sessions_of, self._count_of, last_contact_ns)
         self._lost_nodes = LostNodes(name, owners, self._propose, self.pause)
         self._was_cut_off = False
@@ -204,14 +205,22 @@ class Liveness:
         self._offer([command])
 
     def _offer(self, commands: list[Command]) -> None:
-        listener = _ProposedExpiry(self, commands[0])
+        listener = _ProposedExpiry(self, commands[0], is_in_lane=self._is_in_lane(commands[0]))
         self._writes.offer(encode_part(commands), listener, 0)
 
-    def committed(self, command: Command) -> None:
+    def _is_in_lane(self, command: Command) -> bool:
+        catalog = self._writes.catalog
+        if not (isinstance(command, Expire) and catalog.services.lanes):
+            return False
+        session = catalog.sessions.find(command.session)
+        names = {each.instance.service for each in catalog.held(session)} if session else set[str]()
+        return bool(names) and all(map(is_lane, names))
+
+    def committed(self, command: Command, *, is_in_lane: bool) -> None:
         """Handle the successful commit of a command that this node proposed."""
         if isinstance(command, Expire):
             self.sessions.expired(command.session, command.attachment)
-            self.expired += 1
+            self.expired += not is_in_lane
 
     def failed(self, command: Command, error: WaypostError) -> None:
         """Handle a proposed command that was rejected or whose outcome is unknown."""
@@ -224,14 +233,15 @@ class Liveness:
 class _ProposedExpiry:
     """Receives the outcome of a command that the node itself proposed."""
 
-    __slots__ = ("_command", "_liveness")
+    __slots__ = ("_command", "_is_in_lane", "_liveness")
 
-    def __init__(self, liveness: Liveness, command: Command) -> None:
+    def __init__(self, liveness: Liveness, command: Command, *, is_in_lane: bool) -> None:
         self._liveness = liveness
+        self._is_in_lane = is_in_lane
         self._command = command
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        self._liveness.committed(self._command)
+        self._liveness.committed(self._command, is_in_lane=self._is_in_lane)
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         self._liveness.failed(self._command, error)

@@ -10,10 +10,10 @@ from tests.support.waiting import wait_until
 from waypost._protocol.commands import Deregister, Expire, PutCheck, Suspect
 from waypost._protocol.health_checks import Check
 from waypost._server.features.diagnostics import monitor
-from waypost._server.registry import consumers
 from waypost.model import Health, Instance
 
 LOST = "error", "There is no usable instance of web, because the instances have expired"
+CRASHED = "error", "There is no instance of web, because the last one has crashed"
 OUT_OF_USE = "warning", "There is no usable instance of web, because the instances are starting"
 SUSPECT = "warning", "Only suspect instances of web are left"
 
@@ -51,7 +51,7 @@ async def fall_silent(
 
 async def test_expired_service_is_an_error_until_an_instance_is_usable(server: LocalServer) -> None:
     await fall_silent(server, Expire)
-    await expect(server, LOST)
+    await expect(server, CRASHED)
     await server.register("web", "new", health="starting")
     await expect(server, LOST)
     await server.register("web", "new")
@@ -65,14 +65,14 @@ async def test_expired_service_is_an_error_until_an_instance_is_usable(server: L
 async def test_deregistration_retires_an_expired_service(server: LocalServer) -> None:
     await fall_silent(server, Expire)
     await server.registry.write([Deregister("web", "another")])
-    await expect(server, LOST)
+    await expect(server, CRASHED)
     await server.registry.write([Deregister("web", "silent")])
     await expect(server)
 
 
-async def test_expiry_of_a_drained_instance_is_a_warning(server: LocalServer) -> None:
+async def test_expiry_of_a_drained_instance_is_a_clean_stop(server: LocalServer) -> None:
     await fall_silent(server, Expire, "draining")
-    await expect(server, OUT_OF_USE)
+    await expect(server)
 
 
 async def test_drained_instance_does_not_hide_an_expiry(server: LocalServer) -> None:
@@ -107,13 +107,3 @@ async def test_critical_check_is_an_error_unless_it_is_a_maintenance(
     await server.register("web", "1", node="m1")
     await server.registry.write([PutCheck(*owner, Check(check_id, "", kind="manual"), "critical")])
     await expect(server, expected)
-
-
-async def test_retired_services_do_not_displace_an_expired_one(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(consumers, "EMPTIED_MAX", 1)
-    await fall_silent(server, Expire)
-    await server.register("job", "1")
-    await server.request("/api/v1/services/job/instances/1", method="DELETE")
-    await expect(server, LOST)

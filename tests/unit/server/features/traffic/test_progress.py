@@ -7,6 +7,7 @@ import pytest
 from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.traffic import TrafficSource
+from waypost.model import Instance, Record
 
 GOOD = Version(replicas=2)
 FAILING, SLOW = replace(GOOD, errors=0.2), replace(GOOD, slower=5)
@@ -181,6 +182,21 @@ def test_restart_begins_the_hold_again_and_three_roll_back() -> None:
 
     assert run.until(165).rollout.state == "rolled_back"
     assert "restarted" in run.rollout.why
+
+
+@pytest.mark.parametrize(("crashes", "state"), [(2, "running"), (3, "rolled_back")])
+def test_reported_crash_counts_once_however_late_its_restart_is(crashes: int, state: str) -> None:
+    run = Run(Version(), plan=two_steps(600)).until(10)
+
+    for delay_s in (1, 60, 60)[:crashes]:
+        crashed = run.of(NEW)[0]
+        instance = Instance("s", crashed.id, "h", 1, version=NEW, incarnation=crashed.incarnation)
+        run.stop([crashed])
+        run.progress.note_crash(Record(instance, "passing", 0, "", False, "", 0))
+        run.until(run.second + delay_s).launch(NEW, 1)
+        run.until(run.second + 20)
+
+    assert run.rollout.state == state
 
 
 def test_restarts_of_both_versions_cause_no_rollback() -> None:

@@ -201,18 +201,6 @@ async def test_calls_in_a_provider_report_are_ignored() -> None:
     assert not harness.traffic.call_health.failing
 
 
-async def test_invented_names_leave_room_for_those_of_another_tenant() -> None:
-    harness = TrafficHarness()
-    await harness.wait(5)
-    for identity, names in ("liar", [f"s-{n}" for n in range(50)]), ("shop", ["ratings"]):
-        calls = dict.fromkeys(names, CallCounts(0, 1, 1))
-        harness.traffic.report(identity, TrafficReport(identity, 5_000, {}, calls))
-    await harness.wait(20)
-
-    listed = await views.called_but_unknown(harness.traffic, lambda _: True)
-    assert ("ratings" in listed, len(listed)) == (True, views.UNKNOWN_LISTED_MAX)
-
-
 async def test_statuses_are_bounded_and_client_errors_displace_no_failure() -> None:
     statuses = dict.fromkeys(map(str, [*range(400, 420), *range(500, 520)]), 1)
     figures = current_of(await steady({"log": Counts(100, 20, {}, 20, 0, statuses)}))

@@ -13,13 +13,14 @@ from contextvars import Context
 from functools import partial
 from typing import Final, NamedTuple
 
-from waypost._protocol.commands import SetRouting
+from waypost._protocol.commands import WHY_CRASHED, SetRouting
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.traffic import REPORT_S, InstanceCounts, TrafficSource
 from waypost._server.catalog.permissions import may
 from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.reports import Traffic
@@ -73,6 +74,7 @@ class RolloutController:
         self._deciding = set[str]()
         """The tenants whose decisions are queued or being made."""
         node.on_tick.append(self._tick)
+        node.observers.on_applied.append(self._note_crashes)
         traffic.on_counts.append(self._add)
 
     @property
@@ -131,6 +133,13 @@ class RolloutController:
     ) -> None:
         if (progress := self._progress_of(service)) is not None:
             progress.add(identity or ANYONE, rows, source)
+
+    def _note_crashes(self, _: Revision, applied: Applied) -> None:
+        # An expired instance may only have lost the registry, so it counts once it is replaced.
+        for last in applied.crashed:
+            progress = self._active.get(last.instance.service)
+            if progress is not None and last.why.startswith(WHY_CRASHED):
+                progress.note_crash(last)
 
     def _tick(self) -> None:
         node = self._node

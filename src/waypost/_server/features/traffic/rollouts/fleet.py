@@ -85,7 +85,7 @@ def count_of(versions: Iterable[str], counts: Counter[str]) -> int:
 
 
 class Restarts:
-    """Counts how often the instances of some versions fail their checks or are replaced.
+    """Counts how often the instances of some versions crash, fail their checks or are replaced.
 
     A suspect instance may only have lost the registry, so it counts only if another replaces it.
     """
@@ -95,9 +95,21 @@ class Restarts:
         self._healthy = set[_Process]()
         self._missing: dict[_Process, int] = {}
         """The time until which each instance that has left can be replaced."""
+        self._crashed = set[_Process]()
+        """The instances that have crashed, for as long as a fleet may still list them."""
         self.count = 0
         self.instances = 1
         """The highest number of healthy instances so far."""
+
+    def note_crash(self, last: Record) -> None:
+        """Count a crash that a provider has reported, even if no fleet has listed the instance."""
+        if last.instance.version in self._versions:
+            process = last.instance.id, last.instance.incarnation
+            # An instance that has failed its checks is already counted.
+            self.count += last.health != "critical" or process in self._healthy
+            self._healthy.discard(process)
+            self._missing.pop(process, None)
+            self._crashed.add(process)
 
     def observe(self, fleet: Fleet, now_ms: int) -> list[InstanceId]:
         """Take note of the current instances, and return those that have just started."""
@@ -106,6 +118,8 @@ class Restarts:
             for name, each in fleet.members.items()
             if each.version in self._versions and each.is_usable and not each.is_suspect
         }
+        self._crashed &= healthy
+        healthy -= self._crashed
         missing = {process: at_ms for process, at_ms in self._missing.items() if at_ms > now_ms}
         for process in self._healthy - healthy:
             member = fleet.members.get(process[0])

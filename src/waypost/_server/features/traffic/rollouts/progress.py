@@ -30,6 +30,7 @@ from waypost._server.features.traffic.rollouts.transitions import (
 from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Finding, Witnesses
 from waypost._server.features.traffic.sums import Sums, merge
 from waypost._server.tenants import tenant_of
+from waypost.model import Record
 
 CALLS_MIN: Final = 50
 """The number of calls that the new version must serve without an error in each step.
@@ -209,6 +210,17 @@ class Progress:
 
     # Observations
 
+    def note_crash(self, last: Record) -> None:
+        """Count a crash that an instance's provider has reported."""
+        before = self._restarts[0].count
+        for restarts in self._restarts:
+            restarts.note_crash(last)
+        self._hold_again_after_restarts(before)
+
+    def _hold_again_after_restarts(self, before: int) -> None:
+        if self._restarts[0].count > before and self._excess_restarts() >= 1 / RESTARTS_MAX:
+            self._observation.hold_again()
+
     def _observe(self, now_ms: int, fleet: Fleet) -> None:
         rollout, elapsed_ms = self.rollout, min(max(now_ms - self._decided_ms, 0), _TICK_MS_MAX)
         self._decided_ms = now_ms
@@ -216,8 +228,7 @@ class Progress:
             self._fleet, (new, old), before = fleet, self._restarts, self._restarts[0].count
             self._sampler.retain(fleet, new.observe(fleet, now_ms))
             old.observe(fleet, now_ms)
-            if new.count > before and self._excess_restarts() >= 1 / RESTARTS_MAX:
-                self._observation.hold_again()
+            self._hold_again_after_restarts(before)
         has_instance = fleet.usable[rollout.version] > 0
         self._absent_ms = 0 if has_instance else self._absent_ms + elapsed_ms
         is_healthy = not self._shortage(rollout.step)

@@ -1,0 +1,293 @@
+"""The ``waypost describe`` and ``waypost dismiss`` commands."""
+
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import click
+import msgspec
+
+import waypost
+from waypost._cli import exits, output
+from waypost._cli.client_calls import client_command
+from waypost._cli.history import HEADINGS, newest_first, rows_of
+from waypost._cli.output import styled
+from waypost._cli.terminal import echo, warn
+from waypost._client.registry import core_of
+from waypost._protocol.commands import Deregister
+from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.diagnostics import (
+    PastChange,
+    PastChanges,
+    PastSplit,
+    ServiceDetails,
+    ServiceTraffic,
+    TrafficFigures,
+)
+from waypost._protocol.health_checks import CheckState
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.json_views import instance_view
+from waypost._protocol.rollouts import RolloutStatus
+from waypost._protocol.routing import Split, shares_text
+from waypost._protocol.wire import Inspect
+from waypost.errors import Denied, NoInstance, UnknownInstance, UnknownService
+from waypost.model import Record, is_pickable, lane_name
+
+if TYPE_CHECKING:
+    from rich.text import Text
+
+_ROWS_MAX: Final = 5
+"""The number of rows in each list, so that the whole description fits on one screen."""
+_CHANGES_MAX: Final = 20
+"""The number of changes in the JSON, which is the default of ``waypost history``."""
+_NO_INCARNATION: Final = 2**53 - 1
+"""An incarnation that no instance has, so that a dismissal cannot remove a restarted instance."""
+_HIDDEN: Final = {
+    "checks": "The token may not see the checks, which needs the register or the operate grant.",
+    "callers": "The token may not see the callers, which needs the operate grant.",
+    "actors": "The token may not see who made the changes, which needs the operate grant.",
+}
+
+
+class _Description(msgspec.Struct, frozen=True):
+    details: ServiceDetails
+    records: list[Record]
+    lanes: dict[str, list[Record]]
+    checks: Sequence[CheckState] | None
+    split: Split | None
+    rollout: RolloutStatus | None
+    traffic: ServiceTraffic
+    changes: list[PastChange | PastSplit]
+    """The latest changes, oldest first."""
+
+    @property
+    def hidden(self) -> dict[str, str]:
+        """The parts that the token may not see, each with an explanation."""
+        parts = ["checks"] * (self.checks is None)
+        parts += [] if self.details.may_inspect else ["callers", "actors"]
+        return {part: _HIDDEN[part] for part in parts}
+
+
+@click.command(short_help="Show everything about one service.")
+@click.argument("name")
+@client_command("describe {name!r}")
+async def describe(registry: "waypost.Registry", name: str) -> int:
+    """Show everything about the service NAME on one screen.
+
+    The command shows the state and its reason, the declaration, instances, lanes, checks, split,
+    rollout, traffic, callers, recent changes and problems. It names the parts that the token may
+    not see. When the output is piped, it prints one JSON object with the complete lists.
+
+    \b
+    Exit codes: 0 success, even if the service is down, 1 the registry knows nothing of the service.
+    """
+    shown = await _collect(registry, name)
+    health = shown.details.health
+    if health.state == "absent" and not (
+        shown.details.declared or shown.lanes or shown.changes or shown.split
+    ):
+        raise UnknownService(
+            f"The service {health.service!r} has no instances, declaration or history. Check the "
+            "name with 'waypost list services'."
+        )
+    if output.is_for_people():
+        _print(shown)
+    else:
+        output.print_json(_as_json(shown))
+    return exits.OK
+
+
+@click.command(short_help="Stop reporting a crashed service as down.")
+@click.argument("name")
+@client_command("dismiss {name!r}")
+async def dismiss(registry: "waypost.Registry", name: str) -> int:
+    """Forget that the last instance of the service NAME has crashed, because it is retired.
+
+    A service stays down while it is declared or while clients call it. To allow such a service to
+    have no instances, declare it with 'min_instances = 0'.
+
+    \b
+    Exit codes: 0 the service is not down, 5 it is still down for another reason.
+    """
+    details = await _details_of(registry, name)
+    service, crashed_id = details.health.service, details.crashed_id
+    if crashed_id:
+        # The registry forgets the crash, although it refuses to remove the unknown instance.
+        with suppress(UnknownService, UnknownInstance):
+            await core_of(registry).write(Deregister(name, crashed_id, _NO_INCARNATION))
+        details = await _details_of(registry, name)
+    health = details.health
+    if output.is_for_people():
+        echo(
+            f"Dismissed the crash of {service}."
+            if crashed_id
+            else f"{service} has no crash to dismiss."
+        )
+    else:
+        output.print_json(
+            {"service": service, "dismissed": bool(crashed_id), "state": health.state}
+        )
+    if health.state != "down":
+        return exits.OK
+    fix = "" if health.instances else " If it needs none, declare it with 'min_instances = 0'."
+    warn(f"{service} is still down. {health.why}{fix}")
+    return exits.NOT_AS_WANTED
+
+
+async def _details_of(registry: "waypost.Registry", name: str) -> ServiceDetails:
+    core = core_of(registry)
+    body = await core.inspect(Inspect("service", name, min_revision=core.channel.seen))
+    return msgspec.json.decode(body, type=ServiceDetails)
+
+
+async def _records_of(registry: "waypost.Registry", name: str) -> list[Record]:
+    try:
+        return list((await registry.resolve(name, health="any")).records)
+    except (UnknownService, NoInstance):
+        return []
+
+
+async def _collect(registry: "waypost.Registry", name: str) -> _Description:
+    core, details = core_of(registry), await _details_of(registry, name)
+    checks = rollout = None
+    with suppress(Denied):
+        checks = (await registry.checks(name)).checks
+    split = next(iter((await registry.splits(name)).splits), None)
+    if split is not None and split.rollout is not None:
+        rollout = await registry.rollout(name)
+    traffic = await core.inspect(Inspect("traffic", name))
+    page = await core.inspect(Inspect("history", name, limit=_CHANGES_MAX))
+    return _Description(
+        details,
+        await _records_of(registry, name),
+        {lane: await _records_of(registry, lane_name(name, lane)) for lane in details.health.lanes},
+        checks,
+        split,
+        rollout,
+        msgspec.json.decode(traffic, type=ServiceTraffic),
+        newest_first(msgspec.json.decode(page, type=PastChanges))[:_CHANGES_MAX][::-1],
+    )
+
+
+def _as_json(shown: _Description) -> dict[str, object]:
+    health, checks = shown.details.health, shown.checks
+    return {
+        "service": health.service,
+        "state": health.state,
+        "why": health.why,
+        "cause": health.cause,
+        "pickable": health.pickable,
+        "declared": shown.details.declared,
+        "instances": list(map(instance_view, shown.records)),
+        "lanes": {lane: list(map(instance_view, some)) for lane, some in shown.lanes.items()},
+        "checks": None if checks is None else list(map(output.check_view, checks)),
+        "split": shown.split,
+        "rollout": shown.rollout,
+        "traffic": shown.traffic.current,
+        "callers": shown.traffic.consumers,
+        "history": shown.changes,
+        "problems": shown.details.problems,
+        "hidden": shown.hidden,
+    }
+
+
+def _print(shown: _Description) -> None:
+    details, health = shown.details, shown.details.health
+    output.print_line(styled(health.service, "bold"), output.state_text(health.state), health.why)
+    facts: dict[str, Sequence[str | Text]] = {
+        "Declared": [_declaration_text(details.declared)],
+        "Lanes": [_lane_text(lane, records) for lane, records in shown.lanes.items()] or ["none"],
+        "Checks": _check_lines(shown.checks),
+        "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
+        "Rollout": [_rollout_text(shown.rollout)],
+        "Traffic": [_traffic_text(shown.traffic)],
+        "Callers": _caller_lines(shown.traffic),
+        "Problems": [
+            styled(f"{each.kind}: {each.message}", output.problem_color(each))
+            for each in details.problems
+        ]
+        or ["none"],
+    }
+    width = max(map(len, facts))
+    for label, lines in facts.items():
+        more = [f"and {len(lines) - _ROWS_MAX} more"] if len(lines) > _ROWS_MAX else []
+        for place, line in enumerate([*lines[:_ROWS_MAX], *more]):
+            output.print_line(styled(("" if place else label).ljust(width), "bold"), line)
+    if shown.records:
+        click.echo()
+        note = f"{health.pickable} of {output.count_text(health.instances, 'instance')} usable"
+        if len(shown.records) > _ROWS_MAX:
+            note += ". Run 'waypost resolve --health any' to list all."
+        output.print_instances(sorted(shown.records, key=is_pickable)[:_ROWS_MAX], note)
+    if shown.changes:
+        click.echo()
+        rows = rows_of(shown.changes, with_service=False)[-_ROWS_MAX:]
+        output.print_table(HEADINGS, rows, *([] if details.may_inspect else [_HIDDEN["actors"]]))
+
+
+def _declaration_text(declared: DeclaredService | None) -> str:
+    if declared is None:
+        return "no"
+    parts = [f"at least {output.count_text(declared.min_instances, 'instance')}"]
+    if declared.lanes is not None:
+        parts.append(f"lanes {'on' if declared.lanes else 'off'}")
+    if declared.rollout is not None:
+        parts.append(f"rollout steps {' '.join(f'{step:g}%' for step in declared.rollout.steps)}")
+    if declared.automatic:
+        parts.append("automatic rollouts")
+    return f"{', '.join(parts)} (source: {declared.source or 'unnamed'})"
+
+
+def _lane_text(lane: str, records: Sequence[Record]) -> str:
+    first = [join_host_port(each.instance.host, each.instance.port) for each in records[:1]]
+    return ", ".join([lane, f"{sum(map(is_pickable, records))} of {len(records)} usable", *first])
+
+
+def _check_lines(checks: Sequence[CheckState] | None) -> list[str]:
+    if checks is None:
+        return [_HIDDEN["checks"]]
+    counts = Counter(each.status for each in checks)
+    return [
+        ", ".join(f"{count} {status}" for status, count in counts.items()) or "none",
+        *(
+            f"{each.id or each.node} {each.check.id} is {each.status}: {output.check_output(each)}"
+            for each in checks
+            if each.status != "passing"
+        ),
+    ]
+
+
+def _rollout_text(rollout: RolloutStatus | None) -> str:
+    if rollout is None:
+        return "none"
+    step = f"step {rollout.step + 1} of {len(rollout.steps)}" if rollout.has_begun else "not begun"
+    reason = rollout.warning or rollout.waiting or rollout.why
+    return f"version {rollout.version}, {rollout.state.replace('_', ' ')}, {step}. {reason}".strip()
+
+
+def _traffic_text(traffic: ServiceTraffic) -> str:
+    if not traffic.is_collected:
+        return "unknown, because the node runs with --no-traffic"
+    if traffic.current is None:
+        return "unknown, because no consumer or provider has reported calls"
+    return _figures_text(traffic.current)
+
+
+def _caller_lines(traffic: ServiceTraffic) -> list[str]:
+    if traffic.consumers is None:
+        return [_HIDDEN["callers"]]
+    ranked = sorted(traffic.consumers, key=lambda each: (-each.current.errors, -each.current.rate))
+    return [f"{each.consumer}: {_figures_text(each.current)}" for each in ranked] or [
+        "none reported"
+    ]
+
+
+def _figures_text(figures: TrafficFigures) -> str:
+    errors = f"{figures.error_rate:.1%} errors"
+    parts = [
+        f"{figures.rate:,.1f} req/s",
+        f"{errors} ({figures.main_error})" if figures.main_error else errors,
+    ]
+    parts += [] if figures.p99_ms is None else [f"p99 {figures.p99_ms:,.1f} ms"]
+    return ", ".join(parts + [f"{figures.overdue:,} overdue"] * bool(figures.overdue))

@@ -1,0 +1,64 @@
+"""Remember the services whose last instance has crashed, so that every node reports them as down.
+
+An instance has crashed if it was removed although nobody asked for that: its lease expired, its
+check or its agent stayed dead, or its provider reported a crash. A drained instance was already
+being stopped, and an instance in a lane is an experiment, so neither counts.
+
+A crash is forgotten when the service has a usable instance again, when an instance of the emptied
+service is deregistered, or after ``CRASH_MS``.
+"""
+
+from itertools import takewhile
+from typing import Final
+
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Catalog, Crash
+from waypost._server.catalog.tables.services import key_of
+from waypost._server.tenants import in_turns
+from waypost.model import InstanceKey, Record, is_lane, is_pickable
+
+CRASH_MS: Final = 24 * 3_600_000
+"""How long a crash is reported. A day outlasts a night, and retired services still disappear."""
+CRASHES_MAX: Final = 300
+"""The maximum number of crashed services, which all fit into the per-service metrics."""
+
+
+def is_drained(record: Record) -> bool:
+    """Return True if a provider or an operator has taken an instance out of use."""
+    return record.health == "draining" or record.instance.weight == 0
+
+
+def note_removal(catalog: Catalog, last: Record, *, has_crashed: bool) -> None:
+    """Record the effect of an instance's removal, before its owner's quota is released."""
+    name = last.instance.service
+    is_last = name not in catalog.services.by_name
+    if is_last:
+        catalog.crashes.pop(name, None)
+    if has_crashed and not (is_drained(last) or is_lane(name)):
+        catalog.applied.crashed.append(last)
+        if is_last:
+            owner = catalog.owners.owner_of(key_of(last))
+            catalog.crashes[name] = Crash(last.instance.id, last.why, catalog.now_ms, owner)
+
+
+def dismiss(catalog: Catalog, key: InstanceKey) -> None:
+    """Forget the crash of an instance, because a client has deregistered the instance since."""
+    if (crash := catalog.crashes.get(key[0])) is not None and crash.id == key[1]:
+        del catalog.crashes[key[0]]
+
+
+def review(catalog: Catalog) -> None:
+    """Forget the crashes that are repaired or too old after a log entry, and enforce the limit."""
+    crashes, since_ms = catalog.crashes, catalog.now_ms - CRASH_MS
+    for name, kind, _, row in catalog.applied.entry.changes:
+        if name in crashes and kind != "down":
+            record = unpack(row)
+            if is_pickable(record) and record.instance.id in catalog.services.by_name.get(name, ()):
+                del crashes[name]
+    for name in list(takewhile(lambda name: crashes[name].at_ms <= since_ms, crashes)):
+        del crashes[name]
+    if len(crashes) > CRASHES_MAX:
+        # Every tenant keeps its latest crashes. The spare room makes this step rare.
+        ranked = in_turns(reversed(crashes), lambda name: crashes[name].owner)
+        for name in ranked[CRASHES_MAX * 9 // 10 :]:
+            del crashes[name]

@@ -1,0 +1,161 @@
+"""Find the services that have no instances, although they should have some.
+
+Declarations and crashes are in the catalog. Calls are not: a node knows the watches and lookups of
+its own clients, and repeats the missing names to its peers. The clients call again after a restart.
+
+Any client can invent a name that its grants cover, so each tenant can add only a few names.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.diagnostics import Cause
+from waypost._server.catalog.crashes import CRASH_MS
+from waypost._server.catalog.state import Crash
+from waypost._server.features.traffic.reports import Traffic
+from waypost._server.registry.node import Node
+from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import Steps
+from waypost._server.tenants import in_turns, tenant_of
+from waypost.errors import Invalid
+from waypost.model import ServiceName, is_lane, namespace_of, validate_service
+
+CALLED_MAX: Final = 100
+"""The number of called but missing services, which leaves room for the others in the metrics."""
+CALLED_PER_TENANT_MAX: Final = 10
+"""The number of those services per tenant. Invented names must not hide the real services."""
+WANTED_S: Final = 3.0
+"""How long a service must be watched or looked up. A consumer may start before its provider."""
+_RELAYED_S: Final = 5.0
+"""How long a peer's names last unless it repeats them, which allows for a busy peer."""
+
+_Call = tuple[ServiceName, str]
+"""A missing service, and the account of a client that calls it."""
+_decode_relayed: Final = msgspec.msgpack.Decoder(tuple[str, list[_Call]]).decode
+
+
+class MissingServices:
+    """The services that are down without having an instance."""
+
+    def __init__(self, node: Node, view: ReadView, traffic: Traffic) -> None:
+        self._node, self._view, self._traffic = node, view, traffic
+        self._watched_s: dict[ServiceName, float] = {}
+        """The time since which each watched service has had no instance."""
+        self._own: list[_Call] = []
+        self._relayed: dict[str, tuple[list[_Call], float]] = {}
+        self._called: dict[ServiceName, None] = {}
+        self._channel = node.peers.channel("missing services", self._take_relayed)
+
+    def causes(self) -> dict[ServiceName, Cause]:
+        """Return the missing services, each with the reason why it is expected."""
+        catalog = self._node.catalog
+        declared = catalog.declarations.services.keys() - catalog.services.by_name.keys()
+        names = [*sorted(declared), *catalog.crashes, *self._called]
+        return {name: cause for name in names if (cause := self.cause_of(name))}
+
+    def cause_of(self, name: ServiceName) -> Cause | None:
+        """Return the reason why a service is expected, or None if it is not missing."""
+        catalog = self._node.catalog
+        if name in catalog.services.by_name:
+            return None
+        if self.crash_of(name):
+            return "crashed"
+        if (declared := catalog.declarations.services.get(name)) is not None:
+            return "declared" if declared.min_instances else None
+        return "called" if name in self._called else None
+
+    def crash_of(self, name: ServiceName) -> Crash | None:
+        """Return the crash of a service's last instance, unless it has been repaired."""
+        node, crash = self._node, self._node.catalog.crashes.get(name)
+        # The catalog forgets a crash only when it applies an entry.
+        if crash is None or node.writes.cluster_ms(node.clock()) >= crash.at_ms + CRASH_MS:
+            return None
+        return crash
+
+    def has_instances(self, name: ServiceName) -> bool:
+        """Return True if a lookup of a name finds instances, at this site or another."""
+        if name in self._node.catalog.services.by_name:
+            return True
+        return not self._view.is_local(name) and bool(self._view.locate(name).instances)
+
+    def update(self) -> Steps[None]:
+        """Find the missing services that clients call, and notify the peers."""
+        now_s = self._node.clock() / 1e9
+        calls = [
+            *self._traffic.call_health.unrouted,
+            *(yield from self._watched(now_s)),
+            *(yield from self._looked_up()),
+        ]
+        own, counts = list[_Call](), Counter[str]()
+        for name, account in dict.fromkeys(calls):
+            tenant = tenant_of(account)
+            if counts[tenant] < CALLED_PER_TENANT_MAX and self._counts(name, account):
+                own.append((name, account))
+                counts[tenant] += 1
+            yield
+        had_calls, self._own = bool(self._own), _fair_part(own)
+        if had_calls or self._own:
+            self._channel.broadcast(msgspec.msgpack.encode((self._node.name, self._own)))
+        self._relayed = {k: v for k, v in self._relayed.items() if now_s - v[1] < _RELAYED_S}
+        relayed = (call for some, _ in self._relayed.values() for call in some)
+        self._called = dict.fromkeys(name for name, _ in _fair_part([*self._own, *relayed]))
+
+    def _counts(self, name: ServiceName, account: str) -> bool:
+        """Return True if a client's calls make an undeclared service missing."""
+        catalog = self._node.catalog
+        try:
+            validate_service(name)  # This also rejects a name that selects another site.
+        except Invalid:
+            return False
+        return not (
+            is_lane(name)
+            or name == OWN_SERVICE
+            or name in catalog.declarations.services
+            or catalog.identities.is_lane_user(account)
+            or self.has_instances(name)
+        )
+
+    def _watched(self, now_s: float) -> Steps[list[_Call]]:
+        watches, calls = self._node.observers.consumers.by_service, list[_Call]()
+        before, self._watched_s = self._watched_s, {}
+        for name in watches.keys() - self._node.catalog.services.by_name.keys():
+            since_s = self._watched_s[name] = before.get(name, now_s)
+            accounts = set[str]()
+            for consumer in list(watches.get(name, ())) if now_s - since_s >= WANTED_S else ():
+                # A consumer that is also a provider is named after its service, and its lane.
+                if consumer.account not in accounts and not is_lane(consumer.name()):
+                    accounts.add(consumer.account)
+                    calls.append((name, consumer.account))
+                yield
+            yield
+        return calls
+
+    def _looked_up(self) -> Steps[list[_Call]]:
+        catalog = self._node.catalog
+        calls = self._node.observers.consumers.repeated_lookups(catalog.services.by_name, WANTED_S)
+        namespaces = {"", *catalog.declarations.namespaces}
+        if any(namespace_of(name) not in namespaces for name, _ in calls):
+            # A resolver's search list turns "example.com" into a lookup of "com/example".
+            for name in list(catalog.services.by_name):
+                namespaces.add(namespace_of(name))
+                yield
+        return [call for call in calls if namespace_of(call[0]) in namespaces]
+
+    async def _take_relayed(self, body: bytes) -> bytes:
+        sender, calls = _decode_relayed(body)
+        self._relayed[sender] = calls, self._node.clock() / 1e9
+        return b""
+
+
+def _fair_part(calls: Iterable[_Call]) -> list[_Call]:
+    """Return the calls that fit the limits, in an order that is the same on every node."""
+    counts, chosen = Counter[str](), dict[ServiceName, str]()
+    for name, account in in_turns(sorted(set(calls)), lambda call: call[1]):
+        if name not in chosen and counts[tenant_of(account)] < CALLED_PER_TENANT_MAX:
+            chosen[name] = account
+            counts[tenant_of(account)] += 1
+    return list(chosen.items())[:CALLED_MAX]

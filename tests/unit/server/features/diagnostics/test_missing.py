@@ -1,0 +1,132 @@
+"""A service without instances is down if it is declared, has crashed or is called."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import waypost
+from tests.support.clusters import Cluster
+from tests.support.dns_client import DnsClient
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.secured import allow, connection_string_for
+from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._protocol.commands import Apply, Deregister, Expire
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.traffic import CallCounts, TrafficReport
+from waypost._server.features.diagnostics import missing
+from waypost.model import Instance
+
+
+@pytest.fixture(autouse=True)
+def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(missing, "WANTED_S", 0.001)
+
+
+def problems(server: LocalServer) -> dict[str, str]:
+    """Return the messages of the problems with services, by subject."""
+    current = server.node.problems.current()
+    return {e.subject: e.message for e in current if e.kind.startswith(("Service", "Calls"))}
+
+
+def has_problems(server: LocalServer, subjects: set[str]) -> bool:
+    return problems(server).keys() == subjects
+
+
+async def states(server: LocalServer) -> dict[str, str]:
+    return {each.service: each.state for each in await server.features.diagnostics.worst_first()}
+
+
+def report_calls(server: LocalServer, identity: str, *services: str) -> None:
+    calls = dict.fromkeys(services, CallCounts(0, 9, 9))
+    server.features.traffic.report(identity, TrafficReport(identity, 5_000, {}, calls))
+
+
+async def test_declared_service_is_down_then_degraded_then_healthy() -> None:
+    async with running_server() as server:
+        declared = {
+            "web": DeclaredService(min_instances=2, lanes=True),
+            "batch": DeclaredService(min_instances=0),
+        }
+        await server.registry.write([Apply("git", declared, {})])
+        await server.register("web~fix", "laptop")
+        assert await states(server) == {"web": "down", "batch": "absent"}
+        assert list(problems(server)) == ["declared"]
+        metrics = (await server.request("/metrics")).text
+        assert 'waypost_service_pickable{service="web"} 0' in metrics
+        assert 'waypost_service_min_instances{service="web"} 2' in metrics
+        assert '"batch"' not in metrics
+        assert "~" not in metrics
+
+        await server.register("web", "1")
+        await wait_until(lambda: list(problems(server)) == ["too few"])
+        assert (await states(server))["web"] == "degraded"
+        await server.register("web", "2")
+        await wait_until(lambda: not problems(server))
+        assert (await states(server))["web"] == "healthy"
+
+
+async def test_lanes_cause_no_problem_and_no_series() -> None:
+    async with running_server() as server:
+        await server.registry.write([Apply("git", {}, {"s": DeclaredNamespace(lanes=True)})])
+        await server.register("s/web~broken", "1", health="critical")
+        await server.registry.register(Instance("s/web~gone", "1", "127.1.0.1", 1), ttl_ms=600_000)
+        (session,) = server.node.catalog.sessions
+        await server.registry.write([Expire(session.id, session.attachment)])
+        report_calls(server, "ann", "s/web~broken", "s/web~gone", "marker")
+        await server.register("other", "1", health="critical")
+
+        await wait_until(lambda: {"called", "lost"} <= problems(server).keys())
+        assert "web" not in str(problems(server))
+        assert await states(server) == {"marker": "down", "other": "down"}
+        assert "~" not in (await server.request("/metrics")).text
+
+
+async def test_every_node_reports_crashes_and_watches_even_after_a_restart(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        await cluster.up["a"].register("web", "1")
+        await cluster.up["a"].registry.write([Deregister("web", "1", crash="killed")])
+        await cluster.stop("c")
+        await cluster.start("c")
+        address = cluster.addresses["a"]
+        client = waypost.connect(address, cache_dir=None, timeout=TIMEOUT_S)
+        async with client as registry, registry.watch("never"):
+            for server in cluster.up.values():
+                await wait_until(partial(has_problems, server, {"crashed", "called"}))
+                assert await states(server) == {"web": "down", "never": "down"}
+        await wait_until(lambda: list(problems(cluster.up["c"])) == ["crashed"])
+
+
+async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() -> None:
+    async with running_server(dns_port=0) as server:
+        dns = DnsClient(server)
+        await dns.query("typo.service.consul")
+        for _ in range(2):
+            await asyncio.sleep(2 * missing.WANTED_S)
+            await dns.query("example.com.service.consul")
+            await dns.query("db.service.consul")
+            await server.request("/v1/health/service/cache")
+
+        await wait_until(lambda: "cache, db," in problems(server).get("called", ""))
+        assert await states(server) == {"cache": "down", "db": "down"}
+
+
+async def test_tenant_adds_few_names_and_sees_only_its_own(tmp_path: Path) -> None:
+    async with running_server(secured_config(tmp_path)) as server:
+        token = await allow(server, "shop", resolve=("ratings",))
+        await allow(server, "developer", register=(), lanes=("*",))
+        report_calls(server, "liar", *(f"invented-{n}" for n in range(200)))
+        report_calls(server, "developer", "experiment")
+        report_calls(server, "shop", "ratings")
+
+        await wait_until(lambda: "called" in problems(server))
+        await wait_until(lambda: server.node.problems.of_service("ratings", with_private=False))
+        down = await states(server)
+        assert (len(down), "experiment" in down) == (missing.CALLED_PER_TENANT_MAX + 1, False)
+        async with waypost.connect(connection_string_for(server, token), cache_dir=None) as client:
+            seen = msgspec.json.encode((await client.status()).problems).decode()
+        assert "no instance of ratings, which" in seen
+        assert "invented" not in seen
