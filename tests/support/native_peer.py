@@ -18,6 +18,7 @@ RESPONSES = {
     wire.OVERDUE: {wire.PIECE},
     wire.INSPECT: {wire.PIECE},
     wire.ROLLOUT: {wire.PIECE},
+    wire.CONFIGURE: {wire.PIECE},
     wire.HELLO: {wire.WELCOME},
     wire.WRITE: {wire.OUTCOMES},
     wire.ATTACH: {wire.OUTCOMES},

@@ -81,6 +81,7 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
         case Grants():
             entry = validate_identity(name, entry)
         case TrustRule():
+            validate_fields(entry)  # This bounds the work for the globs.
             entry = replace(entry.as_added, name=name, claims=tuple(sorted(set(entry.globs))))
             validate_trust_rule(entry)
     validate_fields(entry)

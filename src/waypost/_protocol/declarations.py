@@ -35,7 +35,7 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
     automatic: bool = False
     """Whether a new version gets no calls when it appears, and is then rolled out."""
     source: str = ""
-    """The name of the declaration's ``Source``, for display."""
+    """The name of the declaration's ``EntrySource``, for display."""
     variables: dict[str, str] = {}
     """The environment variable that has supplied each secret URL, by the field of ``rollout``."""
     origin: str = ""
@@ -59,7 +59,7 @@ class DeclaredNamespace(msgspec.Struct, frozen=True, kw_only=True):
     lanes: bool = False
     """Whether instances may register in lanes."""
     source: str = ""
-    """The name of the declaration's ``Source``, for display."""
+    """The name of the declaration's ``EntrySource``, for display."""
 
     @property
     def as_written(self) -> Self:
@@ -70,7 +70,7 @@ class DeclaredNamespace(msgspec.Struct, frozen=True, kw_only=True):
 Entry = DeclaredService | DeclaredNamespace | Grants | TrustRule
 
 
-class Source(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class EntrySource(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The configuration to which an entry belongs."""
 
     name: str
@@ -86,7 +86,7 @@ class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kind: EntryKind
     name: str
     action: EntryAction
-    owner: Source | None = None
+    owner: EntrySource | None = None
     """The entry's source, if that is not the source of the request."""
 
     @property

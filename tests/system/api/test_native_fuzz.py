@@ -57,6 +57,7 @@ def random_frames(rng: random.Random) -> list[bytes]:
             wire.Inspect(rng.choice(["history", "at", "overview", "rollouts"]), service),
         ),
         (wire.ROLLOUT, (service, rng.choice(["start", "status", "abort"]), "2")),
+        (wire.CONFIGURE, (rng.choice(["diff", "apply", "export"]), (71, "git", {service: {}}))),
         (wire.STATUS, None),
         (wire.CERTIFICATE, None),
         (wire.LOGIN, "e30.e30."),

@@ -14,6 +14,8 @@ from tests.support.processes import Cli, Result
 from tests.support.secured import bearer, connection_string_for
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
 from waypost._server.app import Server
+from waypost._server.cluster.restore import restore
+from waypost._server.cluster.startup import NodeConfig
 
 ORDERS = """
 [services.orders]
@@ -202,6 +204,16 @@ def test_changed_trust_rule_ends_only_the_logins_that_it_refuses(site: Site) -> 
     assert site.server.node.catalog.service_names() == ["orders"]
     site.apply("", "--prune")
     assert site.server.node.catalog.service_names() == []
+
+
+def test_restore_without_trust_rules_leaves_nothing_to_prune(site: Site) -> None:
+    site.apply('[trust.a]\nissuer = "a"\naudience = "a"\nclaims.sub = "*"\njwks_file = "/k"')
+    backup, data = site.cli.directory / "backup", site.cli.directory / "restored"
+    site.run("snapshot", "save", str(backup))
+    restore(backup, data, name="r", revoke_all=True)
+
+    with server_in_thread(NodeConfig(name="r", data_dir=str(data))) as thread:
+        assert Site(site.cli, thread.server).apply("", "--prune").out.startswith("No changes.")
 
 
 def test_secret_url_stays_out_of_all_output(site: Site) -> None:

@@ -18,7 +18,7 @@ from tests.support.paths import ROOT
 from tests.support.processes import Process
 from tests.system.docs.runner import blocks_of
 from waypost import errors, model
-from waypost._protocol import commands, health_checks, rollouts, traffic, wire
+from waypost._protocol import commands, declarations, health_checks, rollouts, traffic, wire
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._server.api.native import connection, framed_connection, handler
@@ -29,7 +29,7 @@ from waypost.testing._registry import TemporaryRegistry
 PAGE = (ROOT / "design/protocol.md").read_text()
 STRUCTS = {
     name: each
-    for module in (wire, traffic, rollouts, commands, model)
+    for module in (wire, traffic, rollouts, commands, declarations, model)
     for name, each in vars(module).items()
     if isinstance(each, type) and issubclass(each, msgspec.Struct) and not name.startswith("_")
 }

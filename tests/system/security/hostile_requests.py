@@ -15,6 +15,7 @@ from tests.support.clients.xds import reports
 from tests.support.odd_instances import CHECKS, INSTANCES, NAMES
 from waypost._protocol import wire
 from waypost._protocol.commands import (
+    Apply,
     ClientCommand,
     Deregister,
     DropCheck,
@@ -29,6 +30,7 @@ from waypost._protocol.commands import (
     SetHealth,
     SetRouting,
 )
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants
 from waypost._protocol.rollout_plan import RolloutPlan
@@ -428,6 +430,17 @@ NATIVE: dict[int, list[object]] = {
         (service, action, TEXT, {"steps": (5e-324, 100), "witnesses": (TEXT,)})
         for service in ("orders", "odd")
         for action in ("start", "pause", "abort", "status")
+    ],
+    wire.CONFIGURE: [
+        (action, Apply("odd", services, prunes=True, identities=identities, takes_over=True))
+        for action in ("diff", "apply", "export")
+        for services, identities in (
+            ({"odd": DeclaredService(min_instances=100_000, lanes=True)}, {}),
+            ({"odd": DeclaredService(variables={TEXT: TEXT}, origin=TEXT)}, {}),
+            ({"orders": DeclaredService(automatic=True)}, {}),
+            ({}, {"odd": Grants(admin=True)}),
+            ({}, {}),
+        )
     ],
     wire.STATUS: [None],
     wire.CERTIFICATE: [None, b"not a request"],

@@ -142,10 +142,11 @@ def entry_text(key: EntryKey, entry: Entry) -> str:
 
 def line_text(key: tuple[str, ...], value: object) -> str:
     """Format a key and its value as a line of TOML."""
-    return f"{key_text(key)} = {_value_text(value)}"
+    return f"{key_text(key)} = {value_text(value)}"
 
 
-def _value_text(value: Any) -> str:
+def value_text(value: Any) -> str:
+    """Format a value of TOML on one line."""
     if isinstance(value, str):
         return quoted(value)
     if isinstance(value, bool | int | float):
@@ -153,4 +154,4 @@ def _value_text(value: Any) -> str:
     if hasattr(value, "items"):
         pairs = ", ".join(line_text((key,), each) for key, each in value.items())
         return f"{{ {pairs} }}" if pairs else "{}"
-    return f"[{', '.join(map(_value_text, value))}]"
+    return f"[{', '.join(map(value_text, value))}]"

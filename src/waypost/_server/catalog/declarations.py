@@ -21,7 +21,7 @@ from waypost._protocol.declarations import (
     EntryAction,
     EntryChange,
     EntryKey,
-    Source,
+    EntrySource,
     key_text,
 )
 from waypost._protocol.identities import (
@@ -60,7 +60,7 @@ class Applicant(NamedTuple):
     def may_read(self, key: EntryKey) -> bool:
         return self.grants.viewer or may_declare(self.grants, key)
 
-    def acts_for(self, source: Source) -> bool:
+    def acts_for(self, source: EntrySource) -> bool:
         return self.grants.admin or source.tenant in ("", self.tenant)
 
 
@@ -132,7 +132,7 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
     return _refusal_of_result(catalog, command, changes) or changes
 
 
-def _owns(command: Apply, applicant: Applicant, source: Source | None) -> bool:
+def _owns(command: Apply, applicant: Applicant, source: EntrySource | None) -> bool:
     """Return True if the command could prune an entry of that source."""
     return (
         source is not None
@@ -149,7 +149,7 @@ def _needed_grant(key: EntryKey) -> str:
     return f"The entry needs the grant 'operate' for {pattern!r}. Ask an admin for that grant."
 
 
-def _conflict(command: Apply, source: Source) -> Refused:
+def _conflict(command: Apply, source: EntrySource) -> Refused:
     owner = f"the source {source.name!r}"
     if source.name == command.source:
         owner = f"{describe(source.tenant)}, which has applied a source of the same name"
@@ -204,15 +204,15 @@ def _refusal_of_result(
 
 
 def charges(catalog: Catalog, name: str, command: Apply) -> dict[Resource, Share]:
-    """Return the quota usage of the declarations that an identity's command writes."""
+    """Return the quota usage of the declarations that an identity's command writes or prunes."""
     changes, wanted = plan(catalog, command, applicant_of(catalog, name)), command.entries()
-    return {
-        _resource(change.key): Share(
-            name, bytes=_DECLARATION_BYTES + len(msgspec.msgpack.encode(wanted[change.key]))
-        )
-        for change in ([] if isinstance(changes, Refused) else changes)
-        if change.kind in ("services", "namespaces") and change.action in ("add", "change", "take")
-    }
+    shares = dict[Resource, Share]()
+    for change in [] if isinstance(changes, Refused) else changes:
+        if change.is_write and change.kind in ("services", "namespaces"):
+            entry = wanted.get(change.key)
+            size = 0 if entry is None else _DECLARATION_BYTES + len(msgspec.msgpack.encode(entry))
+            shares[_resource(change.key)] = Share(name, bytes=size)
+    return shares
 
 
 def _resource(key: EntryKey) -> Resource:
@@ -234,7 +234,9 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
         else:
             source = sources.get(key)
             if source is None or (command.takes_over and not _owns(command, applicant, source)):
-                source = sources[key] = Source(command.source, command.namespace, applicant.tenant)
+                source = sources[key] = EntrySource(
+                    command.source, command.namespace, applicant.tenant
+                )
             _store(catalog, change, entry, source)
         catalog.applied.configured.append((author, command.source, change, entry))
     if kinds := {change.kind for change in changes if change.action != "take"} & {
@@ -252,7 +254,7 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
     return len(changes)
 
 
-def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: Source) -> None:
+def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySource) -> None:
     name, table = change.name, catalog.declarations
     match entry:
         case DeclaredService():

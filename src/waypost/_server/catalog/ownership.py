@@ -117,6 +117,8 @@ def run_as_owner(
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
         for resource, share in charges.items():
+            if not share.bytes:  # The command has removed the resource.
+                continue
             # A conditional key write that fails is not reported as a refusal. Update the owner of a
             # key only if the key actually changed.
             if resource[0] != KEY or _find(catalog, resource) is not keys_before[resource[1]]:

@@ -66,7 +66,7 @@ from zlib import crc32
 import msgspec
 
 from waypost._protocol.commands import Outcome
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, Source
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, EntrySource
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.routing import RoutingRule
@@ -234,7 +234,7 @@ class _Namespaces(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False
 
 
 class _Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
-    rows: list[tuple[EntryKey, Source]]
+    rows: list[tuple[EntryKey, EntrySource]]
 
 
 class _Releases(msgspec.Struct, frozen=True, array_like=True, tag=46, gc=False):

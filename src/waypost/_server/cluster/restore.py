@@ -103,6 +103,8 @@ def restore(
     catalog.trust = Trust(is_secured=catalog.trust.is_secured)
     identities = catalog.identities
     if revoke_all:
+        for rule in identities.rules:
+            catalog.declarations.sources.pop(("trust", rule), None)
         identities.rules.clear()
         for identity in list(identities.by_name.values()):
             identities.put(msgspec.structs.replace(identity, credentials=(), expired=()))

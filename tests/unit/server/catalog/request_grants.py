@@ -23,6 +23,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.AUDIT: set(),
     wire.ACCESS_LOG: set(),
     wire.LOGIN: {ANYTHING},
+    wire.CONFIGURE: {ANYTHING},
     # These requests are filtered, concern only the connection, or are authorized per command.
     **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},
     **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH, wire.ROLLOUT)},

@@ -1,7 +1,7 @@
 """Store the declared services and namespaces."""
 
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, Source
 from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, EntrySource
 from waypost.model import ServiceName, namespace_of
 
 
@@ -13,8 +13,11 @@ class DeclarationTable:
     def __init__(self) -> None:
         self.services: dict[ServiceName, DeclaredService] = {}
         self.namespaces: dict[str, DeclaredNamespace] = {}
-        self.sources: dict[EntryKey, Source] = {}
-        """The source of each declaration, and of the identities and trust rules that have one."""
+        self.sources: dict[EntryKey, EntrySource] = {}
+        """The source of each declaration, and of the identities and trust rules that have one.
+
+        Code that deletes an identity or a trust rule must also delete its source.
+        """
 
     def is_automatic(self, name: ServiceName) -> bool:
         """Return True if the registry rolls out the new versions of a service by itself."""

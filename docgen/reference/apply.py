@@ -1,0 +1,72 @@
+"""The reference page for the files of ``waypost apply``."""
+
+from collections.abc import Iterator
+
+import msgspec
+from msgspec import inspect as types
+
+from docgen.reference.markdown import code, prose, table
+from waypost._cli.apply.files import value_text
+from waypost._cli.apply.tables import TABLES, RolloutTable, ServiceTable
+from waypost._protocol.durations import DURATION_PATTERN
+from waypost.model._limits import ENTRIES_MAX, REQUEST_BYTES_MAX
+
+_NAMES = {
+    types.BoolType: "boolean",
+    types.DictType: "table",
+    types.FloatType: "number",
+    types.IntType: "integer",
+    types.StrType: "string",
+    types.StructType: "table",
+}
+
+
+def page() -> Iterator[str]:
+    """Yield the blocks of the page."""
+    yield "# Files for `waypost apply`"
+    yield (
+        "These TOML files [keep the configuration in Git](../how-to/gitops.md). Any file may have "
+        "any of the following tables. A key that is missing has its default, and an unknown key is "
+        'an error. A duration is a string such as `"500ms"`, `"2m"` or `"1h30m"`. Put quotes '
+        'around a name with a slash or a dot, as in `[services."staging/orders"]`.'
+    )
+    yield (
+        f"One command applies at most {ENTRIES_MAX:,} entries and {REQUEST_BYTES_MAX >> 20} MiB. "
+        "Editors can check the files with the [JSON Schema](apply.schema.json), which `waypost "
+        "export --schema` also prints."
+    )
+    for kind, cls in TABLES.items():
+        yield from _section(f"{kind}.NAME", cls)
+        if cls is ServiceTable:
+            yield from _section(f"{kind}.NAME.rollout", RolloutTable)
+
+
+def _section(title: str, cls: type) -> Iterator[str]:
+    struct = types.type_info(cls)
+    assert isinstance(struct, types.StructType)
+    fields = sorted(struct.fields, key=lambda field: not field.required)
+    yield f"## `[{title}]`"
+    yield prose(cls.__doc__ or "")
+    yield table(("Key", "Type", "Default", "Description"), map(_row, fields))
+
+
+def _row(field: types.Field) -> tuple[str, str, str, str]:
+    assert isinstance(field.type, types.Metadata)
+    default = "Required" if field.required else ""
+    if field.default not in (msgspec.NODEFAULT, msgspec.UNSET):
+        default = code(value_text(field.default))
+    description = (field.type.extra_json_schema or {})["description"]
+    return code(field.name), _type(field.type), default, prose(description)
+
+
+def _type(kind: types.Type) -> str:
+    match kind:
+        case types.Metadata():
+            is_duration = (kind.extra_json_schema or {}).get("pattern") == DURATION_PATTERN
+            return "duration" if is_duration else _type(kind.type)
+        case types.LiteralType():
+            return " or ".join(code(value_text(value)) for value in kind.values)
+        case types.CollectionType():
+            return f"list of {_type(kind.item_type)}s"
+        case _:
+            return _NAMES[type(kind)]

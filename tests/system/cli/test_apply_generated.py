@@ -1,0 +1,105 @@
+"""Generated configurations are exported without a loss, and a crash never applies a part of one."""
+
+import asyncio
+import json
+import tomllib
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+import jsonschema
+import pytest
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from docgen.reference import SCHEMA
+from tests.support.configurations import CONFIGURATIONS
+from tests.support.nodes import secured_config, server_in_thread
+from tests.support.paths import ROOT
+from tests.support.processes import Cli, NodeProcess
+from tests.support.secured import connection_string_for
+from waypost._cli.apply.files import read_configuration
+from waypost._client.admin import request_configuration
+from waypost._protocol.commands import Apply
+from waypost._protocol.configuration import ConfigurationRequest
+from waypost._protocol.declarations import DeclaredService, Entry, EntryKey
+from waypost._server.transport.operator_socket import operator_connection_string
+from waypost.errors import TimedOut, Unavailable
+
+SLOW = settings(deadline=None, suppress_health_check=list(HealthCheck), phases=[Phase.generate])
+
+
+def shown(configuration: Apply) -> dict[EntryKey, Entry]:
+    return {
+        key: entry.without_secrets if isinstance(entry, DeclaredService) else entry
+        for key, entry in configuration.entries().items()
+    }
+
+
+def exported(cli: Cli, server: str) -> Path:
+    (file := cli.directory / "export.toml").write_text(
+        cli.run("export", server=server).out, "utf-8"
+    )
+    return file
+
+
+@pytest.mark.parametrize("examples", [15, pytest.param(1_000, marks=pytest.mark.prove)])
+def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
+    schema = cli.run("export", "--schema").out
+    assert schema == (ROOT / SCHEMA).read_text("utf-8"), "Run 'python -m docgen'."
+    validator = jsonschema.Draft7Validator(json.loads(schema))
+    with server_in_thread(secured_config(cli.directory / "data")) as thread:
+        server, catalog = connection_string_for(thread.server), thread.server.node.catalog
+
+        @settings(SLOW, max_examples=examples)
+        @given(CONFIGURATIONS, st.sampled_from([(), ("--source", "git")]))
+        def check(configuration: Apply, source: tuple[str, ...]) -> None:
+            request, before = ConfigurationRequest("apply", configuration), catalog.revision
+            asyncio.run(request_configuration(server, request))
+            assert (revision := catalog.revision) <= before + 1
+
+            file = exported(cli, server)
+            entries = {key: each.entry for key, each in read_configuration(file, "").items()}
+            assert entries == shown(configuration)
+            validator.validate(tomllib.loads(file.read_text("utf-8")))
+            assert cli.run("diff", str(file), "--prune", *source, server=server).code == 0
+            assert cli.run("apply", str(file), "--prune", *source, server=server).code == 0
+            asyncio.run(request_configuration(server, request))
+            assert catalog.revision == revision
+
+        check()
+
+
+async def apply_until_killed(node: NodeProcess, pair: list[Apply], delay_s: float) -> list[Apply]:
+    """Apply two configurations in turn. Return the last confirmed one and the one after it."""
+    assert node.directory is not None
+    server, sent = operator_connection_string(node.directory), list[Apply]()
+    with suppress(Unavailable, TimedOut):
+        for number in count():
+            # These entries tell the rounds apart, and make the node spend its time on applying.
+            more = {f"s{n}": DeclaredService(min_instances=number) for n in range(100)}
+            sent.append(replace(pair[number % 2], services=pair[number % 2].services | more))
+            await request_configuration(server, ConfigurationRequest("apply", sent[-1]))
+            if number == 1:
+                asyncio.get_running_loop().call_later(delay_s, node.kill)
+    return sent[-2:]
+
+
+@pytest.mark.parametrize("examples", [4, pytest.param(40, marks=pytest.mark.prove)])
+def test_killed_node_has_the_old_or_the_new_configuration(cli: Cli, examples: int) -> None:
+    directory = cli.directory / "data"
+    with NodeProcess(directory=directory, environment=cli.env) as node:
+        assert cli.run("secure", "--data-dir", str(directory)).code == 0
+
+        @settings(SLOW, max_examples=examples)
+        @given(st.lists(CONFIGURATIONS, min_size=2, max_size=2), st.integers(1, 100))
+        def check(pair: list[Apply], delay_ms: int) -> None:
+            allowed = asyncio.run(apply_until_killed(node, pair, delay_ms / 1000))
+            node.start()
+
+            file = exported(cli, operator_connection_string(directory))
+            entries = {key: each.entry for key, each in read_configuration(file, "").items()}
+            assert entries in [shown(each) for each in allowed]
+
+        check()

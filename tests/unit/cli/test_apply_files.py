@@ -1,0 +1,98 @@
+"""An invalid file is refused with its name and its key, before the registry is contacted."""
+
+import json
+import re
+import tomllib
+from pathlib import Path
+
+import jsonschema
+import pytest
+
+from tests.support.paths import ROOT
+from waypost._cli.apply.files import read_configuration
+from waypost._cli.apply.tables import IdentityTable, RolloutTable, schema_text
+from waypost._protocol.identities import Grants
+from waypost._protocol.rollout_plan import RolloutPlan
+from waypost.errors import Invalid
+
+VALIDATOR = jsonschema.Draft7Validator(json.loads(schema_text()))
+RULE = 'issuer = "https://a.invalid", audience = "a", claims.sub = "*"'
+FOUND_BY_THE_SCHEMA = {
+    "service.a = {}": "service: The table is unknown. Did you mean 'services'?",
+    "services = 1": "services: The value is not a table.",
+    "services.a = 1": "services.a: Expected a table, got an integer.",
+    "services.a.min_instance = 1": "services.a.min_instance: The key is unknown. Did you mean",
+    "services.a.min_instances = true": "services.a.min_instances: Expected an integer",
+    "services.a.min_instances = -1": "services.a.min_instances: The minimum",
+    'services."b/a".rollout.hold = "soon"': "services.\"b/a\".rollout.hold: 'soon' is not",
+    "services.a.rollout.steps = [1, 101]": "services.a.rollout.steps: ",
+    "services.a.rollout.stepz = []": "services.a.rollout.stepz: The key is unknown. Did you mean",
+    'services.a.rollout.on_failure = "no"': "services.a.rollout.on_failure: ",
+    'services.a.rollout.check_url_env = "$A"': "services.a.rollout.check_url_env: ",
+    'identities.a.token = "hunter2"': "identities.a.token: The key is unknown. A file never",
+    'trust.a.issuer = "x"': "trust.a.audience: The key is missing.",
+    f"trust.a = {{ {RULE}, admin = true }}": "trust.a.admin: The key is unknown.",
+}
+FOUND_BY_THE_COMMAND = {
+    "[services.a": "The file is not valid TOML.",
+    'services."a~lane" = {}': 'services."a~lane": The name includes a lane.',
+    "services.a = {}\nservices.A = {}": "services.A: The entry is already declared in",
+    "services.a.rollout.steps = [50, 10]": "services.a.rollout.steps: ",
+    "services.a.rollout.max_slowdown = nan": "services.a.rollout.max_slowdown: ",
+    'services.a.rollout.deadline = "1s"': "services.a.rollout.deadline: ",
+    'namespaces."a b" = {}': 'namespaces."a b": ',
+    'identities.a = { register = ["a"], resolve = [""] }': "identities.a.resolve: ",
+    "identities.anyone.admin = true": "identities.anyone.admin: ",
+    "identities.operator = {}": "identities.operator: The name",
+    f'trust.a = {{ {RULE}, lifetime = "1s" }}': "trust.a.lifetime: ",
+} | {
+    f'services.a.rollout.notify_url = "https://{url}"': "services.a.rollout.notify_url: The URL may"
+    for url in ("me:hunter2@a.invalid", "a.invalid/?key=hunter2", f"a.invalid/T0/{'hunter2' * 3}")
+}
+
+
+@pytest.mark.parametrize("text", [*FOUND_BY_THE_SCHEMA, *FOUND_BY_THE_COMMAND])
+def test_error_names_the_file_and_the_key(text: str, tmp_path: Path) -> None:
+    (file := tmp_path / "a.toml").write_text(text)
+
+    with pytest.raises(Invalid) as caught:
+        read_configuration(tmp_path, "")
+
+    expected = (FOUND_BY_THE_SCHEMA | FOUND_BY_THE_COMMAND)[text]
+    assert caught.value.message.startswith(f"{file}: {expected}")
+    assert "hunter2" not in caught.value.message
+    assert text in FOUND_BY_THE_COMMAND or not VALIDATOR.is_valid(tomllib.loads(text))
+
+
+def test_duplicate_names_both_files(tmp_path: Path) -> None:
+    for name, service in ("a/x.toml", "orders"), ("b/y.toml", "staging/orders"), (".c/z.toml", ""):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(f'[services."{service}"]')
+
+    assert len(read_configuration(tmp_path, "")) == 2
+    with pytest.raises(Invalid, match=r"y\.toml: services.* declared in .*x\.toml: services"):
+        read_configuration(tmp_path, "staging")
+
+
+def test_directory_without_files_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(Invalid, match=r"no \.toml files"):
+        read_configuration(tmp_path, "")
+
+
+def test_every_grant_and_option_of_a_plan_has_a_key() -> None:
+    options = {name.removesuffix("_ms") for name in RolloutPlan.__struct_fields__}
+
+    assert options <= set(RolloutTable.__struct_fields__)
+    assert set(Grants.__struct_fields__) == set(IdentityTable.__struct_fields__)
+
+
+def test_examples_in_the_guide_are_valid(tmp_path: Path) -> None:
+    guide = (ROOT / "docs/how-to/gitops.md").read_text("utf-8")
+    examples = re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)
+
+    assert examples
+    VALIDATOR.check_schema(VALIDATOR.schema)
+    for text in examples:
+        (tmp_path / "a.toml").write_text(text)
+        read_configuration(tmp_path, "")
+        VALIDATOR.validate(tomllib.loads(text))
