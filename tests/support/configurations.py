@@ -9,12 +9,29 @@ from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
 from waypost._protocol.identities import Grants, validate_grants
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.trust_rules import TrustRule
+from waypost._server.app import Server
+from waypost._server.catalog.state import Applied
 
 _SERVICES = st.sampled_from(
     ["orders", "staging/orders", "cart", "com.acme.pay:1.0", 'o"d\\d #é\u202e😀', "a/b/c", "1"]
 )
 _NAMESPACES = st.sampled_from(["staging", "production"])
 _TEXTS = st.text(st.characters(codec="utf-8"), min_size=1, max_size=8)
+
+
+def record_writes(server: Server) -> list[int]:
+    """Return a list that receives the revision of each log entry that an identity writes.
+
+    The node also writes entries of its own, so its revision does not show that a client wrote.
+    """
+    revisions = list[int]()
+
+    def record(revision: int, applied: Applied) -> None:
+        if any(by.name for by, _, _ in applied.attributed):
+            revisions.append(revision)
+
+    server.node.observers.on_applied.append(record)
+    return revisions
 
 
 def _some(items: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:

@@ -39,7 +39,7 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
     """The environment variable that has supplied each secret URL, by the field of ``rollout``."""
     origin: str = ""
-    """The host that has applied the webhooks, which limits their addresses."""
+    """The origin of the webhooks, which limits their addresses. See ``Rollout.origin``."""
 
     @property
     def as_written(self) -> Self:

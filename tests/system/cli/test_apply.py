@@ -9,13 +9,16 @@ from pathlib import Path
 import httpx2
 import pytest
 
+from tests.support.configurations import record_writes
 from tests.support.nodes import secured_config, server_in_thread
+from tests.support.ports import free_port
 from tests.support.processes import Cli, Result
 from tests.support.secured import bearer, connection_string_for
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
 from waypost._server.app import Server
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.startup import NodeConfig
+from waypost._server.transport.allowed_addresses import ANYWHERE
 
 ORDERS = """
 [services.orders]
@@ -56,10 +59,6 @@ class Site:
     def names(self, kind: str = "services", by: str = "") -> list[str]:
         return list(tomllib.loads(self.run("export", by=by).out).get(kind, ()))
 
-    @property
-    def revision(self) -> int:
-        return self.server.node.catalog.revision
-
 
 @pytest.fixture
 def site(cli: Cli) -> Iterator[Site]:
@@ -68,6 +67,7 @@ def site(cli: Cli) -> Iterator[Site]:
 
 
 def test_diff_predicts_apply_and_a_second_run_writes_nothing(site: Site) -> None:
+    writes = record_writes(site.server)
     site.apply(ORDERS)
     changed = ORDERS.replace("5m", "90s") + "[namespaces.staging]\nlanes = true"
 
@@ -83,10 +83,9 @@ def test_diff_predicts_apply_and_a_second_run_writes_nothing(site: Site) -> None
         ],
     )
     assert site.send("diff", changed, "--json").json == site.apply(changed, "--json").json
-    revision = site.revision
     assert site.send("diff", changed).code == 0
     assert site.apply(changed, "--prune").out.startswith("No changes.")
-    assert site.revision == revision
+    assert len(writes) == 2
 
 
 def test_prune_removes_only_the_entries_of_its_source_and_namespace(site: Site) -> None:
@@ -105,7 +104,26 @@ def test_prune_removes_only_the_entries_of_its_source_and_namespace(site: Site) 
     assert site.names() == ["dns", "other", "production/orders", "staging/cart", "staging/orders"]
     assert site.names() == list(site.run("export", "--json").json["services"])
     selected = site.run("export", "--namespace", "staging", "--json").json
-    assert selected == {"services": {"cart": {}, "orders": {}}}
+    assert selected == {"services": {"/dns": {}, "cart": {}, "orders": {}}}
+
+
+def test_identity_applies_in_its_default_namespace(site: Site) -> None:
+    site.apply('[identities.ci]\nnamespace = "staging"\noperate = ["*"]', file="admin")
+    token = site.run("rotate", "ci", "--token-only").out.strip()
+    (file := site.cli.directory / "a.toml").write_text(ORDERS)
+
+    site.cli.run("apply", str(file), server=connection_string_for(site.server, token))
+
+    assert (site.names(), site.names(by="ci")) == (["staging/orders"], ["orders"])
+    assert site.send("apply", ORDERS, "--namespace", "production", by="ci").code == 4
+
+
+def test_invalid_file_is_reported_without_a_registry(cli: Cli) -> None:
+    (file := cli.directory / "a.toml").write_text("[services.orders]\nminimum = 2")
+
+    failed = cli.run("diff", str(file), server=f"127.0.0.1:{free_port()}")
+
+    assert (failed.code, "a.toml: services.orders.minimum: " in failed.err) == (64, True)
 
 
 def test_team_applies_and_sees_only_its_own_services(site: Site) -> None:
@@ -236,6 +254,24 @@ def test_secret_url_stays_out_of_all_output(site: Site) -> None:
     stored = site.server.node.catalog.declarations.services["orders"]
     assert stored.rollout is not None
     assert (stored.rollout.notify_url, bool(stored.origin)) == (url, True)
+
+
+def test_webhook_has_the_rights_of_the_identity_that_set_its_url(site: Site) -> None:
+    site.apply(TEAMS, file="admin")
+    text = '[services.orders]\nrollout.check_url = "http://127.0.0.1:1/a"\n'
+    origins = list[str]()
+
+    for by, changed in (
+        ("shop", text),
+        ("", text + "min_instances = 2"),
+        ("", text.replace("/a", "/b")),
+        ("shop", text.replace("/a", "/b") + "min_instances = 3"),
+        ("shop", text),
+    ):
+        site.apply(changed, by=by)
+        origins.append(site.server.node.catalog.declarations.origin_of("orders"))
+
+    assert origins == ["", "", ANYWHERE, ANYWHERE, ""]
 
 
 def test_clones_of_a_repository_are_one_source(site: Site) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import secrets
 import tomllib
 from contextlib import suppress
 from itertools import count
@@ -14,7 +15,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from docgen.reference import SCHEMA
-from tests.support.configurations import CONFIGURATIONS
+from tests.support.configurations import CONFIGURATIONS, record_writes
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.paths import ROOT
 from tests.support.processes import Cli, NodeProcess
@@ -50,14 +51,14 @@ def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
     assert schema == (ROOT / SCHEMA).read_text("utf-8"), "Run 'python -m docgen'."
     validator = jsonschema.Draft7Validator(json.loads(schema))
     with server_in_thread(secured_config(cli.directory / "data")) as thread:
-        server, catalog = connection_string_for(thread.server), thread.server.node.catalog
+        server, writes = connection_string_for(thread.server), record_writes(thread.server)
 
         @settings(SLOW, max_examples=examples)
         @given(CONFIGURATIONS, st.sampled_from([(), ("--source", "git")]))
         def check(configuration: Apply, source: tuple[str, ...]) -> None:
-            request, before = ConfigurationRequest("apply", configuration), catalog.revision
+            request, before = ConfigurationRequest("apply", configuration), len(writes)
             asyncio.run(request_configuration(server, request))
-            assert (revision := catalog.revision) <= before + 1
+            assert (after := len(writes)) <= before + 1
 
             file = exported(cli, server)
             entries = {key: each.entry for key, each in read_configuration(file, "").items()}
@@ -66,7 +67,7 @@ def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
             assert cli.run("diff", str(file), "--prune", *source, server=server).code == 0
             assert cli.run("apply", str(file), "--prune", *source, server=server).code == 0
             asyncio.run(request_configuration(server, request))
-            assert catalog.revision == revision
+            assert len(writes) == after
 
         check()
 
@@ -89,8 +90,11 @@ async def apply_until_killed(node: NodeProcess, pair: list[Apply], delay_s: floa
 @pytest.mark.parametrize("examples", [4, pytest.param(40, marks=pytest.mark.prove)])
 def test_killed_node_has_the_old_or_the_new_configuration(cli: Cli, examples: int) -> None:
     directory = cli.directory / "data"
-    with NodeProcess(directory=directory, environment=cli.env) as node:
-        assert cli.run("secure", "--data-dir", str(directory)).code == 0
+    (secret := cli.directory / "secret").write_text(secrets.token_hex(32))
+    secret.chmod(0o600)
+    with NodeProcess(
+        "--secret-file", str(secret), directory=directory, environment=cli.env
+    ) as node:
 
         @settings(SLOW, max_examples=examples)
         @given(st.lists(CONFIGURATIONS, min_size=2, max_size=2), st.integers(1, 100))

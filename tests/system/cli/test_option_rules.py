@@ -37,9 +37,9 @@ split: --remove
 rollout start: --to --steps --hold --instances --max-error-increase --max-slowdown --warm-up
     --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
 rollout status: --wait
-diff: --prune --source --take-over --namespace
-apply: --prune --source --take-over --namespace
-export: --schema --namespace
+diff: --prune --source --take-over
+apply: --prune --source --take-over
+export: --schema
 ui: --port
 allow: --lanes --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin

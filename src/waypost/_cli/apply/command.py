@@ -83,7 +83,8 @@ def export(schema: bool, namespace: str | None, server: str) -> int | None:
     """Print the declared services and namespaces, the identities and the trust rules.
 
     The output has no secrets, and only the entries that you may change or view. With a namespace,
-    it has only the services of that namespace. Applying the output changes nothing.
+    it has only that namespace's services, and the entries that were applied with it. Applying the
+    output changes nothing.
     """
     if schema:
         click.echo(schema_text(), nl=False)

@@ -14,7 +14,6 @@ from itertools import islice
 from msgspec.structs import replace
 
 from waypost._protocol.commands import SetRouting
-from waypost._protocol.identities import OPERATOR, covers_service
 from waypost._protocol.preference import tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.history import Author
@@ -31,13 +30,7 @@ def note_declared(catalog: Catalog, name: ServiceName) -> None:
     declarations, rule = catalog.declarations, catalog.routing_rules.get(name)
     releases = catalog.releases.get(name) or Releases(retired_ms=catalog.now_ms)
     if declarations.has_rollouts(name):
-        author = catalog.services.author.name
-        identity = catalog.identities.by_name.get(author)
-        is_trusted = author == OPERATOR or (
-            identity is not None
-            and (identity.grants.admin or covers_service(identity.grants.operate, ""))
-        )
-        releases = replace(releases, declarer=author, is_trusted=is_trusted)
+        releases = replace(releases, declarer=catalog.services.author.name)
         catalog.releases[name] = releases.knowing(rule.shares if rule else ())
     elif rule is None:
         catalog.releases.pop(name, None)

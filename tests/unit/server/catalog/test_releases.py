@@ -10,7 +10,6 @@ from waypost._protocol.commands import (
     Deregister,
     PutIdentity,
     Register,
-    RevokeIdentity,
     SetRouting,
 )
 from waypost._protocol.declarations import DeclaredService
@@ -129,7 +128,7 @@ def test_apply_keeps_a_rollout_and_a_split(feed: Feed, rule: RoutingRule) -> Non
         assert feed.catalog.routing("orders") is stored
 
 
-def test_team_pays_for_its_rule_and_is_never_trusted() -> None:
+def test_team_pays_for_its_rule() -> None:
     feed, _ = secured(1 << 20)
     feed.apply(ADMIN, PutIdentity("team", Grants(operate=("orders",)), b"t" * 32))
     generation = feed.catalog.identities.by_name["team"].generation
@@ -137,8 +136,3 @@ def test_team_pays_for_its_rule_and_is_never_trusted() -> None:
 
     feed.apply(ActFor("team", generation, "http", "10.0.0.7", Quota(9, 9, 1 << 20)), AUTOMATIC)
     assert feed.catalog.owners.owner_of((ROUTING, "orders")) == "team"
-    feed.apply(ADMIN, RevokeIdentity("team"))
-    assert not feed.catalog.releases["orders"].is_trusted
-
-    feed.apply(ADMIN, Apply("git", {"orders": DeclaredService(automatic=True)}))
-    assert feed.catalog.releases["orders"].is_trusted

@@ -675,12 +675,7 @@ class RequestHandler:
 
     def _configure(self, frame_id: int, body: bytes) -> None:
         request, operations = wire.decode_configuration_request(body), self._features.configuration
-        self._respond_later(
-            frame_id,
-            wire.PIECE,
-            lambda: operations.handle(request, self._client_address),
-            len(body),
-        )
+        self._respond_later(frame_id, wire.PIECE, lambda: operations.handle(request), len(body))
 
     def _respond_later(
         self,

@@ -1,7 +1,7 @@
 """Store the declared services and namespaces."""
 
-from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, EntrySource
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost.model import ServiceName, namespace_of
 
 
@@ -31,6 +31,10 @@ class DeclarationTable:
     def plan_of(self, name: ServiceName) -> RolloutPlan:
         """Return the declared plan of a service, or else the default plan."""
         return ((service := self.services.get(name)) and service.rollout) or RolloutPlan()
+
+    def origin_of(self, name: ServiceName) -> str:
+        """Return the origin of the webhooks in a service's declared plan."""
+        return service.origin if (service := self.services.get(name)) else ""
 
     def allows_lanes(self, name: ServiceName) -> bool:
         """Return True if a service, or otherwise its namespace, enables lanes."""

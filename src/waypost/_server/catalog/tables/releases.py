@@ -18,8 +18,6 @@ class Releases(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     declarer: str = ""
     """The identity that last changed the declaration."""
-    is_trusted: bool = False
-    """Whether that identity could operate all services, so that webhooks may use any address."""
     known: bytes = b""
     """The hashes of the versions that a rule has listed, ending with the most recent one."""
     retired_ms: int = 0

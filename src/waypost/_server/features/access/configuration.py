@@ -57,8 +57,8 @@ class ConfigurationOperations:
         self._registry, self._node = registry, registry.node
         self._identities, self._issuers, self._webhooks = identities, issuers, webhooks
 
-    async def handle(self, request: ConfigurationRequest, client: str = "") -> ConfigurationResult:
-        """Perform a request from the address ``client``.
+    async def handle(self, request: ConfigurationRequest) -> ConfigurationResult:
+        """Perform a request for the current principal.
 
         Raises:
             Invalid: An entry is invalid, a webhook is blocked, or a limit is exceeded.
@@ -82,7 +82,7 @@ class ConfigurationOperations:
         result = self._result(changes)
         writes = [change for change in changes if change.action in ("add", "change", "take")]
         if not is_review:
-            command = await self._admit(command, writes, client, is_diff=request.action == "diff")
+            command = await self._admit(command, writes, is_diff=request.action == "diff")
         if request.action == "diff" or not any(change.is_write for change in changes):
             return result
         unwrap((await self._registry.write([command])).outcomes[0])
@@ -115,12 +115,11 @@ class ConfigurationOperations:
                 service = replace(service, rollout=replace(service.rollout, **url))
         return service
 
-    async def _admit(
-        self, command: Apply, writes: list[EntryChange], client: str, *, is_diff: bool
-    ) -> Apply:
+    async def _admit(self, command: Apply, writes: list[EntryChange], *, is_diff: bool) -> Apply:
         """Check the changed trust rules and webhooks, and add the origins of the webhooks."""
         services, stored = dict(command.services), self._node.catalog.declarations.services
-        origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
+        # The client's address allows nothing, as a CI runner's soon belongs to another machine.
+        origin = origin_of("", PRINCIPAL.get())
         admitted = {""}
         for change in writes:
             with _about(change.key):
@@ -161,11 +160,15 @@ class ConfigurationOperations:
         catalog, changes = self._node.catalog, list[EntryChange]()
         entries = dict[EntryKey, Entry]()
         async for key in cooperatively(stored_keys(catalog)):
-            is_selected = not namespace or (
-                key[0] == "services" and namespace_of(key[1]) == namespace
+            source = catalog.declarations.sources.get(key)
+            is_selected = (
+                not namespace
+                or (key[0] == "services" and namespace_of(key[1]) == namespace)
+                # Applying the export with --prune would otherwise remove the entry.
+                or (source is not None and source.namespace == namespace)
             )
             if is_selected and applicant.may_read(key) and (entry := self._shown(key)):
-                changes.append(EntryChange(*key, "keep", catalog.declarations.sources.get(key)))
+                changes.append(EntryChange(*key, "keep", source))
                 entries[key] = entry
         return ConfigurationResult(changes, Apply("").with_entries(entries))
 

@@ -29,7 +29,7 @@ from waypost._server.features.traffic.rollouts.cleanup import Cleanup
 from waypost._server.features.traffic.rollouts.external_checks import ExternalChecks
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
-from waypost._server.features.traffic.rollouts.start import declared_origin, started
+from waypost._server.features.traffic.rollouts.start import started
 from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.node import Node
@@ -223,7 +223,7 @@ class RolloutController:
         if not (node.settings.collects_traffic and is_informed):
             return None
         plan = node.catalog.declarations.plan_of(service)
-        origin = declared_origin(node.catalog.releases[service])
+        origin = node.catalog.declarations.origin_of(service)
         request = RolloutRequest(service, "start", version, plan)
         return started(request, rule, fleet, store, origin, self.now_ms)
 

@@ -21,7 +21,6 @@ import msgspec
 from waypost._protocol.routing import Rollout, RoutingRule, held_text, step_text
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
-from waypost._server.features.traffic.rollouts.start import declared_origin
 from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
@@ -136,7 +135,7 @@ class Notifications:
                 held = tuple(version for version in rule.held if version not in was_held)
                 url = catalog.declarations.plan_of(service).notify_url
                 if held and url and not is_starting:
-                    target, at_ms = (url, declared_origin(catalog.releases[service])), self._now_ms
+                    target, at_ms = (url, catalog.declarations.origin_of(service)), self._now_ms
                     self._add(service, _Notification("held", rule, *target, at_ms, *sender, held))
 
     def _is_expired(self, at_ms: int) -> bool:

@@ -16,7 +16,7 @@ from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.start import declared_origin, started
+from waypost._server.features.traffic.rollouts.start import started
 from waypost._server.features.traffic.rollouts.transitions import (
     in_state,
     within_capacity,
@@ -148,10 +148,10 @@ class RolloutOperations:
             return before.origin  # A repeated request must succeed even if a lookup fails now.
         origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
         catalog = self._node.catalog
-        declared, releases = catalog.declarations.plan_of(service), catalog.releases.get(service)
+        declared = catalog.declarations.plan_of(service)
         own_urls = {plan.check_url, plan.notify_url} - {"", declared.check_url, declared.notify_url}
-        if releases is not None and not own_urls:
-            origin = declared_origin(releases) or origin
+        if not own_urls:
+            origin = catalog.declarations.origin_of(service) or origin
         for field, url in (("check_url", plan.check_url), ("notify_url", plan.notify_url)):
             if url:
                 await self._webhooks.validate(url, origin, field)

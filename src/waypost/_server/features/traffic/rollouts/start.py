@@ -4,7 +4,6 @@ from waypost._protocol.identities import ANYONE
 from waypost._protocol.preference import tier_of, tiers_of
 from waypost._protocol.rollouts import RolloutRequest
 from waypost._protocol.routing import Rollout, RoutingRule
-from waypost._server.catalog.tables.releases import Releases
 from waypost._server.features.traffic.rollouts.fleet import Fleet, count_of
 from waypost._server.features.traffic.rollouts.transitions import (
     at_step,
@@ -14,17 +13,7 @@ from waypost._server.features.traffic.rollouts.transitions import (
 )
 from waypost._server.features.traffic.rollouts.verdicts import UNREPORTED
 from waypost._server.features.traffic.store import TrafficStore
-from waypost._server.transport.allowed_addresses import ANYWHERE
 from waypost.errors import Rejected
-
-
-def declared_origin(releases: Releases) -> str:
-    """Return the origin of a declaration's webhooks.
-
-    The host that applied the declaration is often a CI runner, whose address may since belong to
-    another machine. It therefore allows nothing.
-    """
-    return ANYWHERE if releases.is_trusted else ""
 
 
 def started(
