@@ -20,14 +20,16 @@ _TEXTS = st.text(st.characters(codec="utf-8"), min_size=1, max_size=8)
 
 
 def record_writes(server: Server) -> list[int]:
-    """Return a list that receives the revision of each log entry that an identity writes.
+    """Return a list that receives the revision of each log entry with an ``Apply``.
 
     The node also writes entries of its own, so its revision does not show that a client wrote.
     """
     revisions = list[int]()
 
     def record(revision: int, applied: Applied) -> None:
-        if any(by.name for by, _, _ in applied.attributed):
+        if any(
+            isinstance(each, Apply) for _, commands, _ in applied.attributed for each in commands
+        ):
             revisions.append(revision)
 
     server.node.observers.on_applied.append(record)

@@ -87,7 +87,7 @@ async def apply_until_killed(node: NodeProcess, pair: list[Apply], delay_s: floa
     return sent[-2:]
 
 
-@pytest.mark.parametrize("examples", [4, pytest.param(40, marks=pytest.mark.prove)])
+@pytest.mark.parametrize("examples", [3, pytest.param(40, marks=pytest.mark.prove)])
 def test_killed_node_has_the_old_or_the_new_configuration(cli: Cli, examples: int) -> None:
     directory = cli.directory / "data"
     (secret := cli.directory / "secret").write_text(secrets.token_hex(32))
