@@ -34,7 +34,8 @@ OpenAPI 3.1. For examples, see [Use the HTTP API](../how-to/http.md).
 - **Bodies** are JSON, regardless of the `Content-Type`. An unknown field or parameter is an error.
 - **Service names** are case-insensitive. A name can have a namespace, as in
   `/api/v1/services/team-a/orders`. For compatibility with all clients, use only letters, digits and
-  inner hyphens.
+  inner hyphens. A name without a namespace is in the token's
+  [default namespace](apis/index.md#default-namespaces), if it has one.
 - **Permissions** apply to a [secured registry](../how-to/security.md). Send the token in the header
   `Authorization: Bearer TOKEN`, and use HTTPS from other machines. The grant `admin` allows every
   request.

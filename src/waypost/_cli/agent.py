@@ -44,6 +44,14 @@ def _networks(text: str) -> tuple[Network, ...]:
     help="The name of this machine in the catalog. [default: the host name]",
 )
 @click.option(
+    "--namespace",
+    default="",
+    envvar="WAYPOST_NAMESPACE",
+    metavar="NAME",
+    help="The default namespace of the clients, unless their own token has one. [default: "
+    "$WAYPOST_NAMESPACE, or else that of the connection string or the agent's identity]",
+)
+@click.option(
     "--advertise",
     default="",
     metavar="HOST",
@@ -166,11 +174,14 @@ def _ready_line(running: Agent) -> str:
     session, addresses = running.session, running.addresses
     if not sys.stdout.isatty():
         state = {"name": session.name, "address": session.address, "problem": session.problem}
+        state |= {"namespace": session.namespace.name}
         return json.dumps({"event": "ready"} | addresses | state)
+    namespace = session.namespace.name
     xds = f", {addresses['xds']} (xDS)" if "xds" in addresses else ""
     return (
         f"The agent of {session.name} is listening: http://{addresses['http']} (Consul API), "
         f"{addresses['dns']} (DNS){xds}\n"
         f"{session.problem or f'Services without an address get {session.address}.'}\n"
+        f"{namespace and f'The default namespace is {namespace}. '}"
         "Press Ctrl-C to stop."
     )

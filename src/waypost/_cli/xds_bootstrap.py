@@ -28,7 +28,9 @@ from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
+from waypost._protocol.xds_nodes import NAMESPACE_PREFIX
 from waypost._server.pki.private_files import replace_private
+from waypost.model import validate_namespace
 
 XDS_PORT: Final = 8502
 XDS_TLS_PORT: Final = 8503
@@ -57,6 +59,14 @@ _Address = tuple[str, int]
     type=click.Choice(["go", "java", "node", "python"]),
     help="Write the file for this gRPC library, and fail if it cannot work there.",
 )
+@click.option(
+    "--namespace",
+    default="",
+    envvar="WAYPOST_NAMESPACE",
+    metavar="NAME",
+    help="The client's default namespace. [default: $WAYPOST_NAMESPACE, or else the namespace of "
+    "the client's token or its agent]",
+)
 @click.option("--zone", default="", help="The zone that the client runs in.")
 @click.option(
     "--id", "client_id", default="", help="The client's name in logs. [default: the host name]"
@@ -71,7 +81,12 @@ _Address = tuple[str, int]
     f"$WAYPOST on port {XDS_TLS_PORT}.",
 )
 def xds_bootstrap(
-    servers: str, language: str | None, zone: str, client_id: str, folder: Path | None
+    servers: str,
+    language: str | None,
+    namespace: str,
+    zone: str,
+    client_id: str,
+    folder: Path | None,
 ) -> int:
     """Print the xDS bootstrap file for a gRPC client.
 
@@ -82,7 +97,7 @@ def xds_bootstrap(
         waypost xds-bootstrap > bootstrap.json
         GRPC_XDS_BOOTSTRAP=bootstrap.json python client.py    # connects to xds:///orders
     """
-    files = None
+    files, namespace = None, namespace and validate_namespace(namespace)
     if folder is not None:
         if language not in (None, *_WITH_CERTIFICATES):
             raise click.UsageError(
@@ -90,6 +105,7 @@ def xds_bootstrap(
             )
         connection_string = os.environ.get("WAYPOST") or SERVER_DEFAULT
         files = asyncio.run(write_certificate(connection_string, folder))
+        namespace = namespace or parse_connection_string(connection_string).namespace
         if not is_given("servers"):
             nodes = parse_connection_string(connection_string).addresses
             servers = ",".join(join_host_port(node.host, XDS_TLS_PORT) for node in nodes)
@@ -99,7 +115,7 @@ def xds_bootstrap(
         warnings += _certificate_warnings(addresses, files["ca_certificate_file"])
         if language is None:
             warnings.append(f"Only Go and Python can use this file. Java and Node need {_AGENT}.")
-    print(json.dumps(bootstrap_of(servers, zone, client_id, files, language), indent=2))
+    print(json.dumps(bootstrap_of(servers, zone, client_id, files, language, namespace), indent=2))
     for warning in filter(None, warnings):
         warn(warning)
     return 0
@@ -128,6 +144,7 @@ def bootstrap_of(
     client_id: str = "",
     tls: dict[str, str] | None = None,
     language: str | None = None,
+    namespace: str = "",
 ) -> dict[str, Any]:
     """Build the bootstrap configuration for ``servers``, given as ``HOST:PORT[,HOST:PORT]``."""
     return {
@@ -141,6 +158,7 @@ def bootstrap_of(
         ],
         "node": {
             "id": client_id or socket.gethostname(),
+            **({"cluster": NAMESPACE_PREFIX + namespace} if namespace else {}),
             # grpc-js requires all three fields, even if they are empty.
             "locality": {"region": "", "zone": zone, "sub_zone": ""},
         },

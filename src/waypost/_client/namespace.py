@@ -22,9 +22,7 @@ from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.wire import Welcome
 from waypost.model import (
     ServiceName,
-    lane_name,
     qualified,
-    split_lane,
     validate_namespace,
     validate_service,
 )
@@ -82,14 +80,9 @@ class DefaultNamespace:
 
     def qualify(self, name: str) -> str:
         """Return the full name of a service, with its spelling, as far as it is known now."""
-        if self.name and "." in name and "/" not in name:
-            if self._sites is None:
-                return f"{UNKNOWN}/{name}"
-            dotted, lane = split_lane(name)
-            service, _, site = dotted.rpartition(".")
-            if site.lower() in self._sites:
-                return lane_name(f"{qualified(service, self.name)}.{site}", lane)
-        return qualified(name, self.name)
+        if self._sites is None and self.name and "." in name and "/" not in name:
+            return f"{UNKNOWN}/{name}"
+        return qualified(name, self.name, self._sites or ())
 
     def full_name(self, name: str) -> ServiceName:
         """Return the canonical result of ``qualify``, or raise ``Invalid`` for a malformed name."""

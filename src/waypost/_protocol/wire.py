@@ -369,6 +369,8 @@ class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A value that changes whenever the machine's ``AgentEntries`` may have changed."""
     changes: bytes
     """The summary of the node's changes (see ``change_counters``)."""
+    namespace: str = ""
+    """The default namespace of the agent's identity."""
 
 
 class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -381,6 +383,8 @@ class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The digest of the agent's copy of the answer."""
     may_forward: bool = True
     """False if the node must not wait for an upstream server."""
+    namespace: str = ""
+    """The agent's namespace, or "" for that of its identity."""
 
 
 class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -405,6 +409,10 @@ class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
     address: str
     token: str
     api: Literal["http", "xds"] = "http"
+    namespace: str = ""
+    """The agent's namespace, or "" for that of its identity."""
+    default_hash: bytes = b""
+    """The hash of the agent's default token, whose namespace ranks below the agent's."""
 
     __repr__ = repr_without("token")
 

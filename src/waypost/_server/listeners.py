@@ -25,6 +25,7 @@ from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.features.container import Features
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
+from waypost._server.registry.namespaces import DnsScope
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
@@ -291,11 +292,13 @@ class AgentListeners:
     def accept_xds_tunnel(self, agent: ForwardingAgent) -> asyncio.Protocol:
         for listener in self._listeners:
             if isinstance(listener, XdsListener):
-                return listener.server.accept_tunnel(agent.principal)
+                return listener.server.accept_tunnel(agent)
         raise Unavailable("This node does not serve xDS. Start the nodes with --xds-port.")
 
-    async def answer_dns(self, request: AgentQuery, sender: str) -> AgentReply:
-        return await self._running(DnsListener, "dns").server.answer_agent(request, sender)
+    async def answer_dns(
+        self, request: AgentQuery, sender: str, scope: DnsScope | None
+    ) -> AgentReply:
+        return await self._running(DnsListener, "dns").server.answer_agent(request, sender, scope)
 
     def _running(self, kind: type[_L], port: str) -> _L:
         for listener in self._listeners:

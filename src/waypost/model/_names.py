@@ -5,6 +5,7 @@ cannot return them, whichever API it uses.
 """
 
 import re
+from collections.abc import Collection
 from typing import Final
 
 from waypost.errors import Invalid, shortened
@@ -52,14 +53,20 @@ def namespace_of(name: str) -> str:
     return namespace if slash else ""
 
 
-def qualified(name: str, namespace: str) -> str:
+def qualified(name: str, namespace: str, sites: Collection[str] = ()) -> str:
     """Return the full name that a service name has for a process with a default namespace.
 
     A name that has a namespace is unchanged. A leading slash stands for no namespace, so
-    ``/orders`` is the service ``orders``.
+    ``/orders`` is the service ``orders``. The last label of ``orders.west`` is not a namespace if
+    it is one of the ``sites``.
     """
     if name.startswith("/"):
         return name[1:]
+    if sites and namespace and "." in name and "/" not in name:
+        dotted, lane = split_lane(name)
+        service, _, site = dotted.rpartition(".")
+        if site.lower() in sites:
+            return lane_name(f"{qualified(service, namespace)}.{site}", lane)
     return name if not namespace or "/" in written_name(name) else f"{namespace}/{name}"
 
 

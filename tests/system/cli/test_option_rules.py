@@ -22,7 +22,7 @@ serve: --config --name --memory --host --native-port --http-port --insecure --cl
     --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user --etcd-password-file
     --accept-data-loss --verbose --quiet
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
-    --tokens-from --xds-port --check-allow --public-name --verbose
+    --tokens-from --xds-port --check-allow --public-name --verbose --namespace
 leave: --http-port
 register: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
     --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from --lane
@@ -68,7 +68,7 @@ bench renew: --connections --window --seconds
 bench resolve: --linearizable --connections --window --seconds
 bench watch: --rate --connections --window --seconds
 bench write: --connections --window --seconds
-xds-bootstrap: --language --zone --id --tls
+xds-bootstrap: --language --zone --id --tls --namespace
 """
 COMMON = {"--namespace", "--server", "--data-dir", "--secret-file", "--json"}
 

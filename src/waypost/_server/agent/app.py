@@ -14,7 +14,7 @@ import msgspec
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.identities import validate_token
+from waypost._protocol.identities import sha256_of, validate_token
 from waypost._server.agent.cache import DNS_OWNER, XDS_SUBJECT, Cache, Entry
 from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.consul import ConsulProxy
@@ -23,6 +23,7 @@ from waypost._server.agent.dns import DnsProxy
 from waypost._server.agent.forwarding import HOLD_S
 from waypost._server.agent.journal import Journal
 from waypost._server.agent.lookups import Lookups
+from waypost._server.agent.namespace import AgentNamespace
 from waypost._server.agent.session import REPORT_S, AgentSession
 from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
@@ -36,6 +37,7 @@ from waypost._server.transport.allowed_addresses import AllowedAddresses, Networ
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Invalid, Unauthenticated
+from waypost.model import validate_namespace
 
 if TYPE_CHECKING:
     from waypost._server.agent.xds import XdsProxy
@@ -57,6 +59,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     registry: ConnectionString
     name: str
+    namespace: str = ""
     advertise: str = ""
     host: str = "127.0.0.1"
     http_port: int = 8500
@@ -79,8 +82,10 @@ class Agent:
         self.addresses: dict[str, str] = {}
         """The ``host:port`` of the "http", "dns" and "xds" listeners."""
         self._config = config
-        self._default_token = _read_token(config.default_token_file)
-        self._journal = Journal(config.name, config.data_dir)
+        self._default_token, of_default = _read_token(config.default_token_file)
+        self._journal, cache = Journal(config.name, config.data_dir), Cache(config.data_dir)
+        namespace = config.namespace or config.registry.namespace or of_default
+        namespace = namespace and validate_namespace(namespace)
         own_names = names_of_this_machine()
         allowed = AllowedAddresses(list(map(str, config.check_allow)) or None, own_host=config.name)
         self.session = AgentSession(
@@ -91,8 +96,9 @@ class Agent:
             self._journal,
             lambda: self._default_token,
             Dialer(allowed, own_names),
+            AgentNamespace(namespace, sha256_of(config.registry.token), cache, self._journal),
         )
-        self._lookups = lookups = Lookups(Cache(config.data_dir), self.session)
+        self._lookups = lookups = Lookups(cache, self.session)
         accounts = self.session.accounts
         for cached in lookups.cache:
             if cached.owner != DNS_OWNER:
@@ -208,7 +214,7 @@ class Agent:
             self._tracker.tick(time.monotonic_ns())
             # Keep the old token while its file is being replaced.
             with contextlib.suppress(OSError, Invalid, Unauthenticated):
-                self._default_token = _read_token(self._config.default_token_file)
+                self._default_token, _ = _read_token(self._config.default_token_file)
 
 
 def _load_key(data_dir: Path | None) -> bytes:
@@ -225,11 +231,12 @@ def _load_key(data_dir: Path | None) -> bytes:
     return sha256(content).digest()
 
 
-def _read_token(file: Path | None) -> str:
-    """Read a file that holds a token or a connection string."""
+def _read_token(file: Path | None) -> tuple[str, str]:
+    """Read a file that holds a token or a connection string. Return the token and the namespace."""
     if file is None:
-        return ""
+        return "", ""
     text = file.read_text(errors="replace").strip()
-    token = parse_connection_string(text).token if "@" in text else text
+    parsed = parse_connection_string(text) if "@" in text else None
+    token, namespace = (parsed.token, parsed.namespace) if parsed else (text, "")
     validate_token(token)
-    return token
+    return token, namespace

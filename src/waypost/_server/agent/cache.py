@@ -98,10 +98,19 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
         return _ENTRY_BYTES + len(self.subject) + len(self.request) + len(self.body)
 
 
+class Origin(msgspec.Struct, frozen=True):
+    """The agent's namespace when the entries were fetched, and where that namespace came from."""
+
+    namespace: str
+    token_hash: bytes | None
+    """The hash of the agent's token, or None if the namespace was configured."""
+
+
 class _Saved(msgspec.Struct):
     wall_s: float
     monotonic_s: float
     entries: list[Entry]
+    origin: Origin | None = None
 
 
 class Cache:
@@ -128,7 +137,10 @@ class Cache:
         self._next_save_s = 0.0
         self._saving: asyncio.Future[None] | None = None
         self._has_failed = self._has_changed = self._has_revoked = False
-        for entry in () if self._file is None else _load(self._file):
+        saved = None if self._file is None else _load(self._file)
+        self.origin = None if saved is None else saved.origin
+        """The origin of the entries, or None if it is not known yet."""
+        for entry in () if saved is None else saved.entries:
             self.put(entry)
         self._has_changed = False
 
@@ -206,6 +218,13 @@ class Cache:
             self.drop(entry.key)
             self._has_revoked |= entry.is_saved
 
+    def set_origin(self, origin: Origin) -> None:
+        """Record the origin of the entries from now on, and drop those of another namespace."""
+        if self.origin is not None and self.origin.namespace != origin.namespace:
+            self.revoke(self)
+        self._has_changed |= bool(self._entries) and self.origin != origin
+        self.origin = origin
+
     def _count(self, entry: Entry, sign: int) -> None:
         self._sizes.add(entry.account, sign * entry.size)
         if is_address(entry.account):
@@ -230,7 +249,7 @@ class Cache:
         if self._file is None or not (self._has_changed and is_due):
             return
         entries = [each for each in self._entries.values() if each.is_saved]
-        content = msgspec.msgpack.encode(_Saved(time.time(), now_s, entries))
+        content = msgspec.msgpack.encode(_Saved(time.time(), now_s, entries, self.origin))
         self._has_changed, self._next_save_s = False, now_s + len(content) / WRITE_BYTES_PER_S
         has_revoked, self._has_revoked = self._has_revoked, False
         self._saving = asyncio.get_running_loop().run_in_executor(
@@ -252,7 +271,7 @@ class Cache:
             self._has_failed = False
 
 
-def _load(file: Path) -> list[Entry]:
+def _load(file: Path) -> _Saved | None:
     """Read the saved entries, and convert their times to this process's clock."""
     with contextlib.suppress(OSError):
         for unfinished in file.parent.glob(f"{FILE}.{'[0-9a-f]' * 8}"):
@@ -264,16 +283,16 @@ def _load(file: Path) -> list[Entry]:
             raise msgspec.DecodeError("wrong checksum")
         saved = msgspec.msgpack.decode(content, type=_Saved)
     except FileNotFoundError:
-        return []
+        return None
     except (OSError, msgspec.DecodeError) as error:
         log.warning(
             "The agent starts with an empty cache, because %s is unusable (%s).", file, error
         )
-        return []
+        return None
     now_s = time.monotonic()
     shift_s = now_s - saved.monotonic_s
     for entry in saved.entries:
         entry.fetched_s += shift_s - max(0, time.time() - saved.wall_s)
         entry.used_s += shift_s  # A wrong clock must not make an entry look unused.
         entry.stamp, entry.attempted_s = b"", 0.0
-    return saved.entries
+    return saved

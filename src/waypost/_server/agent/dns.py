@@ -259,7 +259,9 @@ class DnsProxy:
             return None
         changes, digest = session.changes, dict(cached.headers if cached else ()).get(_DIGEST, b"")
         cluster, is_current = connection.welcome.cluster, session.has_current_node
-        query = partial(wire.AgentQuery, session.name, data, over_tcp, digest)
+        query = partial(
+            wire.AgentQuery, session.name, data, over_tcp, digest, namespace=session.namespace.name
+        )
         response = await self._internal.send(account, query(may_forward=False))
         if response.needs_upstream:
             queue = self._host_names if response.owner else self._external

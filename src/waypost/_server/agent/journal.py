@@ -108,6 +108,7 @@ class Entry(msgspec.Struct):
 class _Saved(msgspec.Struct):
     session: str
     entries: list[Entry]
+    namespace: str | None = None
 
 
 def entry_of(path: str, request: Request) -> Entry | None:
@@ -174,6 +175,10 @@ class Journal:
         self._name = name
         self._file = None if data_dir is None else data_dir / FILE
         self._session: str = ""
+        self._namespace: str | None = None
+        """The agent's namespace when the entries arrived, or None if it is not known yet."""
+        self._loaded = 0
+        """A position after the entries from the file, and before all others."""
         self._entries: dict[tuple[Kind, str, str], Entry] = {}
         self._by_subject: dict[tuple[Kind, str], dict[str, Entry]] = {}
         """The entries about each subject by token, in order of arrival."""
@@ -193,10 +198,11 @@ class Journal:
                     f"The file {self._file} is damaged ({error}). Delete it, and restart the "
                     "programs that register through this agent."
                 ) from None
-            self._session = saved.session
+            self._session, self._namespace = saved.session, saved.namespace
             for entry in saved.entries:
                 entry.confirmed = 0
                 self._insert(entry)
+            self._loaded = self.mark()
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(self._entries.values())
@@ -320,6 +326,18 @@ class Journal:
         for entry in list(self._entries.values()):
             self.drop(entry)
 
+    def use_namespace(self, namespace: str) -> None:
+        """Forget the requests from another namespace, because a replay would move them to this one.
+
+        The pending requests of this run remain, as no namespace has been applied to them.
+        """
+        if self._namespace not in (None, namespace):
+            for entry in list(self._entries.values()):
+                if entry.kind != "logout" and (entry.confirmed or entry.position < self._loaded):
+                    self.drop(entry)
+        self._is_saved &= self._namespace == namespace
+        self._namespace = namespace
+
     def has_pending(self, default_hash: bytes, token: str | None = None) -> bool:
         """Return True if ``pending`` has an entry with a token, or by default with any token."""
         tokens = self._pending if token is None else (token,)
@@ -406,7 +424,8 @@ class Journal:
                 return
             # The status of a TTL check changes often, and is outdated after a restart.
             entries = [each for each in self._entries.values() if each.kind != "status"]
-            content, self._is_saved = msgspec.msgpack.encode(_Saved(self._session, entries)), True
+            saved = _Saved(self._session, entries, self._namespace)
+            content, self._is_saved = msgspec.msgpack.encode(saved), True
             try:
                 await asyncio.to_thread(replace_private, self._file, content)
             except OSError:

@@ -36,6 +36,7 @@ from waypost._server.agent.accounts import Accounts
 from waypost._server.agent.checks import LocalChecks
 from waypost._server.agent.journal import Journal
 from waypost._server.agent.link import Link
+from waypost._server.agent.namespace import AgentNamespace
 from waypost._server.agent.replay import Replay
 from waypost._server.agent.tunnels import NotSent, Request, Tunnels
 from waypost._server.api.http_server.responses import BufferedResponse
@@ -94,7 +95,9 @@ class AgentSession:
         journal: Journal,
         default_token: Callable[[], str],
         dialer: Dialer,
+        namespace: AgentNamespace,
     ) -> None:
+        self.namespace = namespace
         self.name = name
         self.address = self._advertise = advertise
         self.tunnels: Tunnels | None = None
@@ -276,7 +279,10 @@ class AgentSession:
 
     def _hello(self) -> wire.AgentTunnel:
         token = self._registry.token or self._channel.identity.login.token
-        return wire.AgentTunnel(self.name, self.address, token)
+        default_hash = sha256_of(self.default_token())
+        return wire.AgentTunnel(
+            self.name, self.address, token, "http", self.namespace.name, default_hash
+        )
 
     def _close_tunnels(self) -> None:
         if self.tunnels is not None:
@@ -386,6 +392,7 @@ class AgentSession:
         self._state, self._state_mark, self.refusal = wire.decode_agent_state(body), mark, None
         self.changes, self._is_open = self._state.changes, not self.is_leaving
         self._accepted_by = connection.welcome.cluster
+        self.namespace.learn(self._state.namespace)
         self._is_state_new.set()
 
     # Checks

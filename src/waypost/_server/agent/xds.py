@@ -12,7 +12,7 @@ resources in ``xds_cache``.
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final, cast
 
@@ -41,6 +41,7 @@ from waypost._server.api.xds.server import (
     start_server,
     status_of,
 )
+from waypost._server.api.xds.stream import Response
 from waypost._server.api.xds.tunnel import Opening, Status, Tunnel
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import UNFINISHED
@@ -165,6 +166,9 @@ class _Relay:
         self._is_cacheable = method == _CACHED_METHOD
         self._first: bytes | None = None
         """The first request, if it was read before a node accepted the stream."""
+        self._selected: str | None = None
+        """The namespace that the first request selects, or None before that request."""
+        self._default = session.namespace.name
         self._followed: set[Key] = set()
 
     def _current_token(self) -> str:
@@ -198,7 +202,7 @@ class _Relay:
     async def _attempt(self, is_cut_off: Callable[[], bool]) -> Status:
         if self._session.tunnels is None:
             raise NotSent(self._session.problem)
-        self._token = self._current_token()
+        self._token, self._default = self._current_token(), self._session.namespace.name
         async with self._session.tunnels.xds_stream(ACCOUNT.get()) as stream:
             tunnel = Tunnel(stream)
             try:
@@ -235,6 +239,8 @@ class _Relay:
                 return None
             self._client_info.hold(UNFINISHED, len(data := received))
         await pause(Priority.INPUT)
+        if self._selected is None and self._is_cacheable:
+            self._selected = decode_sotw(data)[0].namespace
         return data
 
     # Without a node
@@ -247,7 +253,10 @@ class _Relay:
         request = decode_sotw(self._first or b"")[0]
         # A client that has resources keeps them, and they may be newer.
         names = () if request.version else request.names
-        return bool((await self._cache.find(self._token, request.kind, names))[0].resources)
+        return bool((await self._find(request.kind, names))[0].resources)
+
+    async def _find(self, kind: Kind, names: Iterable[str]) -> tuple[Response, str]:
+        return await self._cache.find(self._token, self._selected or "", kind, names)
 
     async def _serve_cached(self, ending: Callable[[], Awaitable[Status]]) -> Status:
         async with asyncio.TaskGroup() as group:
@@ -262,7 +271,7 @@ class _Relay:
             request = decode_sotw(data)[0]
             if request.version and request.kind not in sent:
                 continue
-            response, version = await self._cache.find(self._token, request.kind, request.names)
+            response, version = await self._find(request.kind, request.names)
             names = {each.name for each in response.resources}
             # A response that lacked an earlier listener or cluster would delete it.
             if names > sent.get(request.kind, set()).intersection(request.names):
@@ -303,6 +312,8 @@ class _Relay:
                 await asyncio.sleep(TOKEN_S)
                 if self._current_token() != self._token:
                     raise Unavailable("The agent's default token has changed. Reconnect.")
+                if self._session.namespace.name != self._default:
+                    raise Unavailable("The agent's namespace has changed. Reconnect.")
             with contextlib.suppress(Unavailable):
                 await tunnel.write(frames.PING)
 
@@ -315,6 +326,8 @@ class _Relay:
                 data = await tunnel.read_body(size)
                 await pause(Priority.INPUT)
                 await self._context.write(data)
-                if self._is_cacheable:
-                    await self._cache.record(data, self._token, self._request, self._followed)
+                if self._selected is not None and self._default == self._session.namespace.name:
+                    await self._cache.record(
+                        data, self._token, self._selected, self._request, self._followed
+                    )
             del data

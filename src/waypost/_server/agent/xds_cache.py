@@ -1,8 +1,9 @@
 """Cache the xDS resources of gRPC clients, for the clients that start during an outage.
 
-An entry has the resources of one service that were sent for one token. A running client keeps it
-current, and otherwise the agent refreshes it like any other lookup. Envoy's wildcard subscription
-is not cached, because it would fill the cache with every service.
+An entry has the resources of one service that were sent for one token, and for the namespace that
+the client has selected, if any. A running client keeps the entry current, and otherwise the agent
+refreshes it like any other lookup. Envoy's wildcard subscription is not cached, because it would
+fill the cache with every service.
 
 The field numbers come from Envoy's ``discovery.proto``.
 """
@@ -16,6 +17,7 @@ import msgspec
 
 from waypost._protocol.change_counters import counter_of, stamp_of
 from waypost._protocol.identities import sha256_of
+from waypost._protocol.xds_nodes import NAMESPACE_PREFIX
 from waypost._server.agent.cache import XDS_SUBJECT, Entry, Key
 from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.session import AgentSession
@@ -52,7 +54,7 @@ class XdsCache:
         """The number of open streams that have received the resources of each entry."""
 
     async def record(
-        self, response: bytes, token: str, request: Request, followed: set[Key]
+        self, response: bytes, token: str, namespace: str, request: Request, followed: set[Key]
     ) -> None:
         """Store a state-of-the-world response, and add the keys to a stream's ``followed``."""
         fields, owner = FieldValues(response), sha256_of(token)
@@ -60,7 +62,7 @@ class XdsCache:
         account, is_default = self._session.accounts.of(request), not request.token
         async for body in cooperatively(fields.repeated(2)):
             name = _fields_of(body).octets(1).decode()
-            key = _key_of(owner, name)
+            key = _key_of(owner, namespace, name)
             resources = self._resources_of(key)
             if not resources and kind != LDS:
                 continue  # Only a gRPC client requests a listener, and it does so first.
@@ -82,12 +84,14 @@ class XdsCache:
             if not self._followed[key]:
                 del self._followed[key]
 
-    async def find(self, token: str, kind: Kind, names: Iterable[str]) -> tuple[Response, str]:
+    async def find(
+        self, token: str, namespace: str, kind: Kind, names: Iterable[str]
+    ) -> tuple[Response, str]:
         """Return a response with the cached resources of these names, and its version."""
         owner, resources, version = sha256_of(token), list[Resource](), ""
         self._lookups.honor_revocation()
         async for name in cooperatively(names):
-            entry = self._lookups.cache.use(_key_of(owner, name))
+            entry = self._lookups.cache.use(_key_of(owner, namespace, name))
             if entry is not None and (body := _decode(entry.body).get((kind, name))):
                 resources.append(Resource(name, "", body))
                 version = f"{entry.cluster}.{entry.revision}"
@@ -117,7 +121,8 @@ class XdsCache:
         async with session.tunnels.xds_stream(BACKGROUND) as stream:
             tunnel = Tunnel(stream)
             status = await tunnel.open(Opening(f"{SERVICE}/DeltaAggregatedResources", token))
-            result = status or await _fetch(tunnel, _decode(entry.body), session.name)
+            node = _node_of(session.name, _parts_of(entry.subject)[0])
+            result = status or await _fetch(tunnel, _decode(entry.body), node)
         if isinstance(result, Status):
             self.honor_refusal(token, result)
             if result.code == "UNAUTHENTICATED":
@@ -159,14 +164,26 @@ class XdsCache:
                 kind == EDS and _fields_of(body).repeated(2)
                 for (kind, _), body in resources.items()
             ),
-            counters=(counter_of(key[1].removeprefix(XDS_SUBJECT).decode()),),
+            counters=(counter_of(_parts_of(key[1])[1]),),
             stamp=stamp,
         )
         self._lookups.store(entry, lambda each: each.is_disposable)
 
 
-def _key_of(owner: bytes, name: str) -> Key:
-    return owner, XDS_SUBJECT + service_of(name).encode()
+def _key_of(owner: bytes, namespace: str, name: str) -> Key:
+    return owner, XDS_SUBJECT + f"{namespace} {service_of(name)}".encode()
+
+
+def _parts_of(subject: bytes) -> tuple[str, str]:
+    """Return the namespace and the service in the subject of an entry."""
+    namespace, _, service = subject.removeprefix(XDS_SUBJECT).decode().partition(" ")
+    return namespace, service
+
+
+def _node_of(machine: str, namespace: str) -> bytes:
+    """Encode the ``Node`` message of a refresh."""
+    cluster = namespace and NAMESPACE_PREFIX + namespace
+    return protobuf.message(1, machine.encode()) + protobuf.message(2, cluster.encode())
 
 
 def _fields_of(body: bytes) -> FieldValues:
@@ -174,13 +191,13 @@ def _fields_of(body: bytes) -> FieldValues:
     return FieldValues(FieldValues(body).octets(2))
 
 
-async def _fetch(tunnel: Tunnel, cached: Resources, machine: str) -> tuple[Resources, str] | Status:
+async def _fetch(tunnel: Tunnel, cached: Resources, node: bytes) -> tuple[Resources, str] | Status:
     """Request resources again, and return those that still exist with the node's version."""
     names = defaultdict[Kind, list[str]](list)
     for kind, name in cached:
         names[kind].append(name)
     for kind, subscribed in names.items():
-        await tunnel.write(frames.MESSAGE, b"".join(_delta_request(machine, kind, subscribed)))
+        await tunnel.write(frames.MESSAGE, b"".join(_delta_request(node, kind, subscribed)))
     resources, pending, version = dict(cached), set(cached), ""
     while True:
         if not pending:  # Otherwise, drains would wait for this client to reconnect.
@@ -201,8 +218,8 @@ async def _fetch(tunnel: Tunnel, cached: Resources, machine: str) -> tuple[Resou
         await tunnel.write(frames.MESSAGE, ack)
 
 
-def _delta_request(machine: str, kind: Kind, names: list[str]) -> Iterator[bytes]:
-    yield protobuf.message(1, protobuf.message(1, machine.encode()))
+def _delta_request(node: bytes, kind: Kind, names: list[str]) -> Iterator[bytes]:
+    yield protobuf.message(1, node)
     yield protobuf.message(2, kind.encode())
     for name in names:
         yield protobuf.message(3, name.encode())

@@ -170,9 +170,11 @@ class Envoy(_Envoy):
         *,
         ca: Path | None = None,
         token: str = "",
+        cluster: str = "test",
     ) -> None:
         port, admin = free_ports(2)
         configuration = _configuration(nodes, service, api, port, admin)
+        configuration["node"]["cluster"] = cluster
         if ca is not None:
             _secure(configuration, ca, token)
         super().__init__(directory, json.dumps(configuration), port, admin)

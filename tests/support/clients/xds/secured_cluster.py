@@ -91,12 +91,12 @@ class SecuredCluster(contextlib.ExitStack):
         where = "--id", id_, "--host", "127.0.0.1", "--port", str(port)
         self.run("register", service, *where, "--ttl", "0", *options)
 
-    def start_agent(self, name: str, default_token: str) -> dict[str, str]:
+    def start_agent(self, name: str, default_token: str, *more: str) -> dict[str, str]:
         """Start an agent, and return the addresses of its APIs."""
         file = self.directory / f"{name}.token"
         file.touch(0o600)
         file.write_text(default_token)
-        options = ["--name", name, "--default-token-file", str(file)]
+        options = ["--name", name, "--default-token-file", str(file), *more]
         options += ["--http-port", "0", "--dns-port", "0", "--xds-port", "0"]
         agent = self.cli.start("agent", *options, server=self.allow(name, "--agent", name))
         self.agents[name] = agent

@@ -94,6 +94,7 @@ from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost._server.transport.allowed_addresses import ANYWHERE
@@ -119,7 +120,7 @@ class Agent:
 
     def __init__(self, call: Call) -> None:
         self._call = call
-        self.node = _node_of_call(call)
+        self.node, self.namespace = _node_of_call(call), call.namespace
         self.is_nomad = is_nomad_of(self.node)
         self._servers = call.state.servers()
 
@@ -199,7 +200,7 @@ class Agent:
         To keep the lookup fast, it iterates over the smaller of two sets: the instances on the node
         or the instances of the service.
         """
-        catalog, service = self._call.reads.catalog, service_of(name)
+        catalog, service = self._call.reads.catalog, service_of(name, self.namespace)
         records = (catalog.service(service) if catalog.shows(service) else None) or {}
         keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
         if len(keys) > len(records):
@@ -498,7 +499,7 @@ async def peers(call: Call) -> BufferedResponse:
 
 async def register_service(call: Call) -> BufferedResponse:
     """Register or replace a service on the node. Existing checks keep their status."""
-    want = wanted(await call.body(ServiceForm))
+    want = wanted(await call.body(ServiceForm), call.namespace)
     agent = Agent(call)
     address = agent.address
     instance_id = agent.instance_id(want.service, want.service_id)
@@ -515,7 +516,7 @@ async def register_service(call: Call) -> BufferedResponse:
     commands = [*_node_commands(agent, address), Register(instance)]
     given = set[str]()
     for check_id, form in forms:
-        name = form.name or f"Service '{want.name}' check"
+        name = form.name or f"Service '{want.form.name or want.form.service}' check"
         check = _probed_check(call, agent, form, check_id, name)
         held = known.get(check.id)
         # A check id that the client chose may already belong to another service on the node, so
@@ -650,7 +651,8 @@ def alias_target(agent: Agent, form: CheckForm) -> str:
         return ""
     record = agent.find(service_id)
     if record is None:
-        return f"{service_id}/{agent.instance_id(service_id, service_id)}"
+        name = full_name(service_id, agent.namespace)
+        return f"{name}/{agent.instance_id(name, service_id)}"
     return f"{record.instance.service}/{record.instance.id}"
 
 

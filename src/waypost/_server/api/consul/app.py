@@ -15,6 +15,7 @@ from waypost._server.api.consul.blocking_queries import (
 from waypost._server.api.consul.call import JSON, Call, Handler, read_headers
 from waypost._server.api.consul.errors import ConsulError, MethodNotAllowed, Moved, error_response
 from waypost._server.api.consul.health import cached_entries
+from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.routes import ROUTES, canonical_path
 from waypost._server.api.consul.state import ConsulState
@@ -75,11 +76,13 @@ class ConsulApi(HttpApi[Route[Handler]]):
         ):
             return None
         reads, name = self.reads, path[len(_HEALTH_PREFIX) :]
+        if request.namespace:
+            name = service_of(name, request.namespace)
         if self.state.sites and (name in self.state.timed_indexes or not reads.is_local(name)):
             return None
         if reads.catalog.service(name) is None or reads.restore.is_recent:
             return None
-        body = cached_entries(self.state, name, is_passing=is_passing)
+        body = cached_entries(self.state, name, request.namespace, is_passing=is_passing)
         if body is None:
             return None
         headers = read_headers(reads, service_index(reads.catalog, name))

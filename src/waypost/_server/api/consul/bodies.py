@@ -35,8 +35,9 @@ from waypost._server.api.consul.names import (
     without_extras,
 )
 from waypost._server.interop.split_meta import NOTE_KEY, own_weights, version_in
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, full_name, service_in
 from waypost.errors import Invalid
-from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
+from waypost.model import NO_PORT, Instance, ServiceName, validate_instance
 from waypost.model._limits import (
     CHECK_TTL_MS_MAX,
     CHECK_TTL_MS_MIN,
@@ -563,7 +564,7 @@ class WantedService(msgspec.Struct, frozen=True):
     """A service definition that has been validated, except for checks that require the catalog."""
 
     name: str
-    """The service name as spelled by the client."""
+    """The full service name, in the letter case of the client."""
     service: ServiceName
     service_id: str
     form: ServiceForm
@@ -640,7 +641,7 @@ def _are_weights(form: ServiceForm) -> bool:
     return form.weights is None or (form.weights.passing >= 1 and form.weights.warning >= 0)
 
 
-def wanted(form: ServiceForm) -> WantedService:
+def wanted(form: ServiceForm, namespace: Namespace = NO_NAMESPACE) -> WantedService:
     """Validate a service definition, raising the same errors as Consul where possible."""
     form = _with_own_weights(form)
     name = form.name or form.service
@@ -664,10 +665,10 @@ def wanted(form: ServiceForm) -> WantedService:
         raise ConsulError(400, f"Invalid service: Port {form.port} is not between 0 and 65535.")
     _check_ports(form)
     try:
-        service = validate_service(name)
+        service = service_in(name, namespace)
     except Invalid as error:
         raise ConsulError(400, f"Invalid service: {error.message}") from None
-    return WantedService(name, service, form.id or name, form)
+    return WantedService(full_name(name, namespace), service, form.id or name, form)
 
 
 def _has_value(value: object) -> bool:

@@ -33,6 +33,7 @@ from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.registry.consumers import Consumer
+from waypost._server.registry.namespaces import Namespace, is_listed
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.restores import RECENT
@@ -47,7 +48,7 @@ from waypost.errors import (
     UnknownNode,
     UnknownService,
 )
-from waypost.model import PLAIN_QUERY, Revision
+from waypost.model import PLAIN_QUERY, Revision, ServiceName
 
 JSON: Final = b"application/json"
 LEADER_AGE_MS_MAX: Final = 500
@@ -112,6 +113,15 @@ class Call:
         self.request = request
         self._age_ms = 0
         """The age, in milliseconds, of the response data that was replicated from other sites."""
+
+    @property
+    def namespace(self) -> Namespace:
+        """The client's default namespace."""
+        return self.request.namespace
+
+    def lists(self, service: ServiceName) -> bool:
+        """Return True if the client's lists of all services include a service."""
+        return is_listed(service, self.namespace) and self.reads.catalog.shows(service)
 
     @property
     def scripts_on(self) -> NodeName:
@@ -289,7 +299,7 @@ class Call:
 
     def view(self) -> CatalogView:
         """Return a view that renders the current catalog in Consul's JSON format."""
-        return self.state.view()
+        return self.state.view(self.namespace)
 
     def filter(self, fields: Mapping[str, Any]) -> Test | None:
         """Compile the request's ``filter`` parameter, or return None if there is no filter.
@@ -317,7 +327,7 @@ class Call:
         topic. If ``may_be_missing`` is true, the response to an empty list is 404.
         """
         state = self.state
-        lane = state.audience, self.request.path
+        lane = state.audience, self.namespace, self.request.path
 
         def version() -> Version:
             revision = self.reads.revision if topic is None else topic.index()
@@ -337,7 +347,7 @@ class Call:
         """
         query = self.query
         selection = query.selection if query.is_narrowed else query.is_set("passing")
-        seen = [site.service_key(name) for site in sites]
+        seen = [site.service_key(name, self.namespace) for site in sites]
 
         async def build() -> list[bytes]:
             entries = [await self._entries(site, name, render, sites) for site in sites]
@@ -347,10 +357,12 @@ class Call:
             if len(sites) > 1:
                 location = self.reads.across_sites().locate(name)
                 rule = location.rule
-                chosen = (reweighted(each, location.weights, test) for each in chosen)
+                chosen = (
+                    reweighted(each, location.weights, test, self.namespace) for each in chosen
+                )
             if rule is None:
                 return await encode_array(chosen)
-            return await encode_split(rule, chosen, test, omits_unused=omits_unused)
+            return await encode_split(rule, chosen, test, self.namespace, omits_unused=omits_unused)
 
         def version() -> Version:
             if sites == [self.state]:
@@ -366,7 +378,7 @@ class Call:
         self, site: ConsulState, name: str, render: Render, sites: list[ConsulState]
     ) -> Iterable[Datum]:
         """Render a service's entries at one site. Filtered queries share those of a small one."""
-        view = site.view()
+        view = site.view(self.namespace)
         # Suspect instances are normally reported as passing if no healthy instance exists. That
         # fallback is disabled for the local site if other sites also provide instances.
         view.falls_back_to_suspects = len(sites) == 1 or not site.sites
@@ -380,7 +392,12 @@ class Call:
             entries: list[Datum] = [each async for each in cooperatively(await render(view, name))]
             return entries, len(entries) * _RENDERED_BYTES + 4 * sum(map(len, rows))
 
-        key = "rendered", render, site.service_key(name), view.falls_back_to_suspects
+        key = (
+            "rendered",
+            render,
+            site.service_key(name, self.namespace),
+            view.falls_back_to_suspects,
+        )
         return await site.responses.get(key, lambda: site.service_version(name), build, key)
 
     async def _shared(

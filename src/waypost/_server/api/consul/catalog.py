@@ -49,11 +49,12 @@ from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.interop.split_meta import SPARE_KEY
 from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.namespaces import short_name
 from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid
-from waypost.model import dotted_name
+from waypost.model import dotted_name, written_name
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
@@ -75,8 +76,11 @@ async def services(call: Call) -> Response:
 
 async def _all_services(call: Call) -> list[bytes]:
     rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.state.tags.rows.copy())
-    shows = call.reads.catalog.shows
-    listed = {rows[name][0]: rows[name][1] async for name in cooperatively(rows) if shows(name)}
+    listed = {
+        _respelled(call, name, rows[name][0]): rows[name][1]
+        async for name in cooperatively(rows)
+        if call.lists(name)
+    }
     listed[OWN_SERVICE] = ()
     return await encode_object((name, listed[name]) for name in await sorted_cooperatively(listed))
 
@@ -87,11 +91,20 @@ async def _matching_services(call: Call, test: Test) -> list[bytes]:
     view, catalog = call.view(), call.reads.catalog
     listed: dict[str, list[str]] = {}
     async for name in cooperatively((OWN_SERVICE, *catalog.service_names())):
+        if name != OWN_SERVICE and not call.lists(name):
+            continue
         entries = cooperatively(await view.catalog_entries(name))
         if tags := {tuple(each["ServiceTags"]) async for each in entries if test(each)}:
             shown = rows[name][0] if name in rows and catalog.shows(name) else dotted_name(name)
-            listed[shown] = sorted(set[str]().union(*tags))
+            listed[_respelled(call, name, shown)] = sorted(set[str]().union(*tags))
     return await encode_object((name, listed[name]) for name in await sorted_cooperatively(listed))
+
+
+def _respelled(call: Call, service: str, listed: str) -> str:
+    """Convert a name from the list that all clients share to the client's name for the service."""
+    if not call.namespace or service == OWN_SERVICE:
+        return listed
+    return short_name(written_name(listed), call.namespace)
 
 
 async def service(call: Call) -> Response:
@@ -99,7 +112,7 @@ async def service(call: Call) -> Response:
     if not call.rest:
         raise ConsulError(400, "Missing service name")
     test = flat_test(call.query, call.filter(FLAT_FIELDS))
-    index, name, sites = await call.read_service(service_of(call.rest))
+    index, name, sites = await call.read_service(service_of(call.rest, call.namespace))
     return await call.reply_entries(index, name, sites, CatalogView.catalog_entries, test)
 
 
@@ -267,7 +280,7 @@ def _service_commands(
             400, "Must provide service name (Service.Service) when service ID is provided"
         )
     catalog = call.reads.catalog
-    want = wanted(without_odd_weights(service))
+    want = wanted(without_odd_weights(service), call.namespace)
     records = catalog.service(want.service) or {}
     name = instance_id(records, want.service_id, form.node, is_alone=False)
     address = form.address or call.view().nodes.address(form.node, "127.0.0.1")

@@ -42,6 +42,7 @@ from waypost._server.api.consul.names import (
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.transactions import IMPLIED_REVISION
 from waypost._server.interop.split_meta import SPARE_KEY
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
@@ -226,11 +227,23 @@ class CatalogView:
     a new view for each request.
     """
 
-    __slots__ = ("_catalog", "_preferences", "_servers", "falls_back_to_suspects", "nodes")
+    __slots__ = (
+        "_catalog",
+        "_preferences",
+        "_servers",
+        "falls_back_to_suspects",
+        "namespace",
+        "nodes",
+    )
 
     def __init__(
-        self, catalog: CatalogReader, servers: list[tuple[str, str]], datacenter: str
+        self,
+        catalog: CatalogReader,
+        servers: list[tuple[str, str]],
+        datacenter: str,
+        namespace: Namespace,
     ) -> None:
+        self.namespace = namespace
         self._catalog = catalog
         self._servers = servers
         self.nodes = NodesView(catalog, servers, datacenter)
@@ -321,7 +334,7 @@ class CatalogView:
         port = 0 if extras.no_port else instance.port
         shown: dict[str, Any] = {
             "ID": service_id_of(instance),
-            "Service": shown_name(instance),
+            "Service": shown_name(instance, self.namespace),
             "Tags": instance.tags,
             "Meta": without_extras(instance.meta),
             "Port": port,
@@ -404,7 +417,7 @@ class CatalogView:
         """Render an instance's checks, plus a synthetic check if it is unhealthy or suspect."""
         instance = record.instance
         node = node_of(instance)
-        shown = [check(state, node, record) for state in self.stored(record)]
+        shown = [check(state, node, record, self.namespace) for state in self.stored(record)]
         doubt = self._health_check(record)
         if doubt is not None:
             shown.append(doubt)
@@ -419,7 +432,7 @@ class CatalogView:
 
     def _listed_checks(self, record: Record) -> list[dict[str, Any]]:
         shown = self.own_checks(record)
-        return [*shown, spare_check(record)] if self.is_spare(record) else shown
+        return [*shown, spare_check(record, self.namespace)] if self.is_spare(record) else shown
 
     def is_spare(self, record: Record) -> bool:
         """Return True if an instance is a spare. ``records`` must have read its service."""
@@ -460,15 +473,25 @@ class CatalogView:
             why.removeprefix(f"{WHY_OPERATOR}: ") if is_drained else "",
             why or declared,
             record,
+            self.namespace,
         )
 
 
-def check(state: CheckState, node: str, record: Record | None = None) -> dict[str, Any]:
+def check(
+    state: CheckState, node: str, record: Record | None = None, namespace: Namespace = NO_NAMESPACE
+) -> dict[str, Any]:
     """Render a check. ``record`` is the instance it belongs to, or None for a node check."""
     stored = state.check
     return {
         **_synthetic_check(
-            node, stored.id, stored.name, state.status, stored.notes, state.output, record
+            node,
+            stored.id,
+            stored.name,
+            state.status,
+            stored.notes,
+            state.output,
+            record,
+            namespace,
         ),
         "Type": "" if stored.kind == "manual" else stored.kind,
         "Interval": interval_of(stored),
@@ -480,12 +503,12 @@ def check(state: CheckState, node: str, record: Record | None = None) -> dict[st
     }
 
 
-def spare_check(record: Record) -> dict[str, Any]:
+def spare_check(record: Record, namespace: Namespace) -> dict[str, Any]:
     """Render the check that keeps consumers from calling a spare."""
     instance = record.instance
     check_id = f"{SPARE_KEY}:{service_id_of(instance)}"
     return _synthetic_check(
-        node_of(instance), check_id, "Waypost split", "critical", "", WHY_SPARE, record
+        node_of(instance), check_id, "Waypost split", "critical", "", WHY_SPARE, record, namespace
     )
 
 
@@ -497,6 +520,7 @@ def _synthetic_check(
     notes: str,
     output: str,
     record: Record | None = None,
+    namespace: Namespace = NO_NAMESPACE,
 ) -> dict[str, Any]:
     """Render a check that has no stored definition, such as the built-in ``serfHealth`` check."""
     instance = None if record is None else record.instance
@@ -508,7 +532,7 @@ def _synthetic_check(
         "Notes": notes,
         "Output": output,
         "ServiceID": "" if instance is None else service_id_of(instance),
-        "ServiceName": "" if instance is None else shown_name(instance),
+        "ServiceName": "" if instance is None else shown_name(instance, namespace),
         "ServiceTags": () if instance is None else instance.tags,
         "Type": "",
         "Interval": "",

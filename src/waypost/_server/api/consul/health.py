@@ -25,6 +25,7 @@ from waypost._server.api.consul.filters import (
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Response
+from waypost._server.registry.namespaces import Namespace
 from waypost._server.runtime.chunking import cooperatively, json_array, sorted_cooperatively
 
 _STATES: Final = ("any", "passing", "warning", "critical")
@@ -45,9 +46,11 @@ async def service(call: Call) -> Response:
     return await call.reply_entries(index, name, sites, CatalogView.health_entries, chosen)
 
 
-def cached_entries(state: ConsulState, name: str, *, is_passing: bool) -> bytes | None:
+def cached_entries(
+    state: ConsulState, name: str, namespace: Namespace, *, is_passing: bool
+) -> bytes | None:
     """Return the unfiltered body that ``service`` has built, if it is current and not large."""
-    key = CatalogView.health_entries, is_passing, state.service_key(name)
+    key = CatalogView.health_entries, is_passing, state.service_key(name, namespace)
     parts: list[bytes] | None = state.responses.find(key, *state.service_version(name))
     return parts[0] if parts is not None and len(parts) == 1 else None
 
@@ -101,15 +104,17 @@ async def state(call: Call) -> Response:
             async for name, states in cooperatively(list(catalog.checks.nodes.items())):
                 others += encoded([check(each, name) for each in states if each.status == wanted])
             async for record in cooperatively(await call.state.by_failing.find(True)):
-                if catalog.shows(record.instance.service):
+                if call.lists(record.instance.service):
                     others += encoded(view.own_checks(record))
-            async for name in cooperatively(catalog.routed_services()):
+            async for name in cooperatively(filter(call.lists, catalog.routed_services())):
                 async for record in cooperatively(await view.records(name)):
-                    others += encoded([spare_check(record)] if view.is_spare(record) else [])
+                    others += encoded(
+                        [spare_check(record, call.namespace)] if view.is_spare(record) else []
+                    )
         else:
             async for name, _ in cooperatively(await view.nodes.all()):
                 of_nodes += encoded(view.node_checks(name))
-            async for name in cooperatively(catalog.service_names()):
+            async for name in cooperatively(filter(call.lists, catalog.service_names())):
                 async for each in cooperatively(await view.service_checks(name)):
                     others += encoded([each])
         return await _array(of_nodes, others)
@@ -138,4 +143,4 @@ async def _array(first: list[_Encoded], others: list[_Encoded]) -> list[bytes]:
 def _name(call: Call) -> str:
     if not call.rest:
         raise ConsulError(400, "Missing service name")
-    return service_of(call.rest)
+    return service_of(call.rest, call.namespace)

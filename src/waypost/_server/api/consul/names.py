@@ -1,6 +1,7 @@
 """Map Consul's service names, nodes and ids to Waypost's.
 
-A namespaced service such as ``team-a/orders`` is called ``orders.team-a`` in Consul.
+A namespaced service such as ``team-a/orders`` is called ``orders.team-a`` in Consul, or ``orders``
+for a client whose default namespace is ``team-a``.
 
 A Consul service id is unique only within its agent, but a Waypost instance id must be unique within
 its service. An instance registered through this API therefore gets the id ``ID@NODE``. The
@@ -19,6 +20,8 @@ from typing import Annotated, Final
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, service_in, short_name
+from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid
 from waypost.model import (
     NOTES_KEY,
@@ -27,7 +30,6 @@ from waypost.model import (
     ServiceName,
     dotted_name,
     registered_name,
-    validate_service,
 )
 
 KEY: Final = NOTES_KEY
@@ -108,9 +110,9 @@ def _decoded(stored: str) -> Extras:
         return NONE
 
 
-def shown_name(instance: Instance) -> str:
+def shown_name(instance: Instance, namespace: Namespace = NO_NAMESPACE) -> str:
     """Return an instance's service name in Consul's dotted form, with its original case."""
-    return dotted_name(instance.shown_service)
+    return dotted_name(short_name(instance.shown_service, namespace))
 
 
 def listed_name(service: ServiceName, records: Iterable[Record]) -> str:
@@ -121,10 +123,10 @@ def listed_name(service: ServiceName, records: Iterable[Record]) -> str:
     return dotted_name(registered_name(records) or service)
 
 
-def service_of(text: str) -> ServiceName:
-    """Return the canonical form of a service name, or the text unchanged if it is invalid."""
+def service_of(text: str, namespace: Namespace) -> ServiceName:
+    """Return the service that a client's name refers to, or the text if it is invalid."""
     try:
-        return validate_service(text)
+        return service_in(text, NO_NAMESPACE if text.lower() == OWN_SERVICE else namespace)
     except Invalid:
         return text
 

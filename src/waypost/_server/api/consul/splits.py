@@ -19,13 +19,19 @@ from waypost._server.api.consul.catalog_view import ServiceEntry, spare_check
 from waypost._server.api.consul.filters import Datum, Test
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.interop.split_meta import NOTE_KEY, note_of
+from waypost._server.registry.namespaces import Namespace
 from waypost._server.registry.reads.split_weights import weights_of
 from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
 from waypost.model import InstanceId, Record, is_resolvable
 
 
 async def encode_split(
-    rule: RoutingRule, entries: Iterable[Datum | None], test: Test, *, omits_unused: bool
+    rule: RoutingRule,
+    entries: Iterable[Datum | None],
+    test: Test,
+    namespace: Namespace,
+    *,
+    omits_unused: bool,
 ) -> list[bytes]:
     """Encode entries as a JSON array with the weights of a split, skipping those that are None.
 
@@ -56,14 +62,17 @@ async def encode_split(
         if not weight and omits_unused:
             return b""
         if not weight and preference.is_spare(record := unpack(row)):
-            entry = _as_spare(entry, record, test)
+            entry = _as_spare(entry, record, test, namespace)
         return entry and _with_weight(entry, weight)
 
     return await json_array(starmap(listed, zip(encoded, rows, weights, strict=True)))
 
 
 def reweighted(
-    entry: Datum | None, weights: Mapping[tuple[str, InstanceId], int], test: Test
+    entry: Datum | None,
+    weights: Mapping[tuple[str, InstanceId], int],
+    test: Test,
+    namespace: Namespace,
 ) -> Datum | None:
     """Return an entry with the weight that it has among sites with different splits."""
     if not isinstance(entry, ServiceEntry):
@@ -73,18 +82,18 @@ def reweighted(
     if weight is None:
         return entry
     encoded = msgspec.json.encode(entry)
-    if not weight and not (encoded := _as_spare(encoded, record, test)):
+    if not weight and not (encoded := _as_spare(encoded, record, test, namespace)):
         return None
     record = replace(record, instance=replace(record.instance, weight=float(weight)))
     return ServiceEntry(record, msgspec.json.decode(_with_weight(encoded, weight)))
 
 
-def _as_spare(encoded: bytes, record: Record, test: Test) -> bytes:
+def _as_spare(encoded: bytes, record: Record, test: Test, namespace: Namespace) -> bytes:
     """Add the check of a spare to a health entry. Return b"" if the entry then fails ``test``."""
     entry = msgspec.json.decode(encoded)
     if "Checks" not in entry:
         return encoded
-    entry["Checks"].append(spare_check(record))
+    entry["Checks"].append(spare_check(record, namespace))
     return msgspec.json.encode(entry) if test(entry) else b""
 
 

@@ -18,6 +18,7 @@ from waypost._server.api.consul.blocking_queries import (
 )
 from waypost._server.api.consul.catalog_view import CatalogView, may_change, precedence, services_on
 from waypost._server.api.consul.spill_over import SpillTopic, TimedIndexes
+from waypost._server.registry.namespaces import Namespace
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
@@ -87,9 +88,9 @@ class ConsulState:
             return []
         return self.reads.servers() or [(self.reads.name, self.address)]
 
-    def view(self) -> CatalogView:
+    def view(self, namespace: Namespace) -> CatalogView:
         """Return a view that renders the current catalog in Consul's JSON format."""
-        return CatalogView(self.reads.catalog, self.servers(), self.datacenter)
+        return CatalogView(self.reads.catalog, self.servers(), self.datacenter, namespace)
 
     async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
         """Return the instances on a node, optionally only those with the given service id.
@@ -128,7 +129,7 @@ class ConsulState:
         """Return True if the node is explicitly registered or is a registry server."""
         return name in self.reads.catalog.nodes.entries or name in dict(self.servers())
 
-    def service_key(self, service: ServiceName) -> Hashable:
+    def service_key(self, service: ServiceName, namespace: Namespace) -> Hashable:
         """Return the part of a cache key that identifies a service as the principal sees it.
 
         Principals with the same access to a service share its responses. The caller must check that
@@ -137,7 +138,7 @@ class ConsulState:
         catalog = self.reads.catalog
         checks = catalog.shows_checks(service), catalog.shows_checks("")
         access = *checks, catalog.shows_check_results(), catalog.shows("")
-        return service, *access, catalog.shields(service)
+        return service, namespace, *access, catalog.shields(service)
 
     def service_version(self, service: ServiceName) -> Version:
         """Return the version of the data in the responses about a service."""

@@ -55,6 +55,7 @@ from waypost._server.api.consul.names import node_of, qualified_id
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.draft import Miss
 from waypost._server.catalog.transactions import Transacted, TransactionEntry, is_read
+from waypost._server.registry.namespaces import Namespace
 from waypost.errors import Invalid
 from waypost.model._limits import OPERATIONS_MAX, VALUE_BYTES_MAX
 
@@ -142,7 +143,7 @@ def _needs_address(step: Any) -> bool:
 
 
 def _catalog_operation(
-    step: NodeStep | ServiceStep | CheckStep, places: NodeAddresses
+    step: NodeStep | ServiceStep | CheckStep, places: NodeAddresses, namespace: Namespace
 ) -> OnNode | OnService | OnCheck | str:
     """Convert one entry of the request to a registry operation.
 
@@ -153,7 +154,7 @@ def _catalog_operation(
             case NodeStep():
                 return _on_node(step, places)
             case ServiceStep():
-                return _on_service(step, places)
+                return _on_service(step, places, namespace)
             case CheckStep():
                 return _on_check(step, places)
     except (Invalid, ConsulError) as error:
@@ -176,7 +177,7 @@ def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
     return OnNode(verb, entry, cas, form.node in places.servers)
 
 
-def _on_service(step: ServiceStep, places: NodeAddresses) -> OnService:
+def _on_service(step: ServiceStep, places: NodeAddresses, namespace: Namespace) -> OnService:
     form, node = step.service, step.node
     verb, cas = _verb(step.verb, "Service", form.modifyindex)
     if not node:
@@ -186,7 +187,7 @@ def _on_service(step: ServiceStep, places: NodeAddresses) -> OnService:
     if verb == "set":
         if not (form.service or form.name):
             raise Invalid("Must provide service name (Service.Service) when service ID is provided")
-        want = wanted(without_odd_weights(form))
+        want = wanted(without_odd_weights(form), namespace)
         instance = want.instance(
             qualified_id(want.service_id, node), node, form.address or places.address(node)
         )
@@ -275,7 +276,7 @@ def _shown(found: TransactionEntry, view: CatalogView) -> dict[str, Any]:
     record = found.record
     if found.check is not None:
         node = found.check.node if record is None else node_of(record.instance)
-        return {"Check": check(found.check, node, record)}
+        return {"Check": check(found.check, node, record, view.namespace)}
     if record is not None:
         return {"Service": view.service(record)}
     assert found.entry is not None, (
@@ -325,7 +326,7 @@ async def transact(call: Call) -> BufferedResponse:
         await call.make_certain()
     nodes = call.view().nodes
     places = NodeAddresses(lambda name: nodes.address(name, "127.0.0.1"), nodes.servers)
-    made = [_part(step, places) for step in steps]
+    made = [_part(step, places, call.namespace) for step in steps]
     operations = [each for each in made if not isinstance(each, str)]
     if len(operations) < len(made):
         return _conflict(call, await _all_errors(call, steps, made))
@@ -371,14 +372,18 @@ def _decode_steps(content: bytes) -> list[_StepForm]:
     return given
 
 
-def _part(step: _Step, places: NodeAddresses) -> Part | str:
+def _part(step: _Step, places: NodeAddresses, namespace: Namespace) -> Part | str:
     """Convert one entry of the request to a registry operation.
 
     If the entry is invalid, return an error message instead.
     """
     if step is None:
         return "No operation was specified. Set one of KV, Node, Service or Check."
-    return _key_operation(step) if isinstance(step, _Kv) else _catalog_operation(step, places)
+    return (
+        _key_operation(step)
+        if isinstance(step, _Kv)
+        else _catalog_operation(step, places, namespace)
+    )
 
 
 def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:

@@ -42,6 +42,7 @@ from waypost._server.api.dns.message import (
     write_opt,
 )
 from waypost._server.api.dns.zone import DnsRecord, Zone, ZoneAnswer, ZoneData
+from waypost._server.registry.namespaces import DnsScope
 
 CACHE_ENTRIES_MAX: Final = 8_192
 """The maximum number of cached replies.
@@ -93,6 +94,14 @@ _ALIAS_DATA_AT: Final = 12
 
 The target follows the compressed owner name, the type, the class, the TTL and the data length.
 """
+
+
+_Key = bytes | tuple[DnsScope, bytes]
+"""A lowercase query without its id, and the scope of its client if it has one."""
+
+
+def _key_of(data: bytes, scope: DnsScope | None) -> _Key:
+    return data[2:].lower() if scope is None else (scope, data[2:].lower())
 
 
 class _CachedReply:
@@ -188,30 +197,34 @@ class Replies:
         self.recursion = RA if forwards else 0
         """The RA flag of all replies."""
         self._forwards = forwards
-        self._cache: tuple[dict[bytes, _CachedReply], dict[bytes, _CachedReply]] = ({}, {})
+        self._cache: tuple[dict[_Key, _CachedReply], dict[_Key, _CachedReply]] = ({}, {})
         self._cache_bytes = 0
         self._cleared_s = now_s()
 
-    def reply(self, data: bytes, over_tcp: bool = False) -> bytes | Question | Alias | None:
+    def reply(
+        self, data: bytes, over_tcp: bool = False, scope: DnsScope | None = None
+    ) -> bytes | Question | Alias | None:
         """Return the encoded reply to a query, or None if the message should be ignored.
 
         If the result is a ``Question``, the caller must forward the query upstream. If the result
         is an ``Alias``, the caller must resolve the alias target and then call ``with_alias``.
         """
-        cached = self._cache[over_tcp].get(data[2:].lower())
+        cached = self._cache[over_tcp].get(_key_of(data, scope))
         if cached is None or not (
             cached.revision == self._known.revision or self._is_valid(cached)
         ):
-            return self._build_reply(data, over_tcp)
+            return self._build_reply(data, over_tcp, scope)
         if cached.answer.is_negative and not self._zone.may_deny:
-            return self._build_reply(data, over_tcp)
+            return self._build_reply(data, over_tcp, scope)
         if data[cached.end - _TYPE_AND_CLASS :] != cached.rest:
-            return self._build_reply(data, over_tcp)
+            return self._build_reply(data, over_tcp, scope)
         return self._next(data, cached)
 
-    def source_of(self, data: bytes, over_tcp: bool) -> tuple[ZoneAnswer, bytes] | None:
+    def source_of(
+        self, data: bytes, over_tcp: bool, scope: DnsScope | None
+    ) -> tuple[ZoneAnswer, bytes] | None:
         """Return the answer and its digest for a query that ``reply`` has just answered."""
-        cached = self._cache[over_tcp].get(data[2:].lower())
+        cached = self._cache[over_tcp].get(_key_of(data, scope))
         if cached is None:
             return None
         cached.digest = cached.digest or digest_of(cached.answer)
@@ -267,13 +280,15 @@ class Replies:
         cached.revision = self._known.revision
         return True
 
-    def _build_reply(self, data: bytes, over_tcp: bool) -> bytes | Question | Alias | None:
+    def _build_reply(
+        self, data: bytes, over_tcp: bool, scope: DnsScope | None
+    ) -> bytes | Question | Alias | None:
         question = read_query(data)
         if question is None:
             return None
         if isinstance(question, Bad):
             return write_bad(data, question)
-        answer = self._zone.answer(question)
+        answer = self._zone.answer(question, scope)
         if answer is None:
             return question
         if not answer.is_ours:
@@ -289,10 +304,10 @@ class Replies:
         if answer.considered > MANY:
             cached.good_until_s = self._now_s() + answer.considered * STALE_PER_INSTANCE_S
         self._reshuffle(cached)
-        self._store(data[2:].lower(), cached, over_tcp)
+        self._store(_key_of(data, scope), cached, over_tcp)
         return self._next(data, cached)
 
-    def _store(self, key: bytes, cached: _CachedReply, over_tcp: bool) -> None:
+    def _store(self, key: _Key, cached: _CachedReply, over_tcp: bool) -> None:
         before = self._cache[over_tcp].pop(key, None)
         if before is not None:
             self._cache_bytes -= before.size

@@ -42,6 +42,7 @@ from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
 from waypost._server.pki.server_certificate import ServerCertificate
+from waypost._server.registry.namespaces import DnsScope, Namespace
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.tls_listener import (
     HandshakeQueue,
@@ -90,6 +91,8 @@ class DnsServer:
             forwards=self._forwarder is not None,
             on_unknown=self._note_unknown,
         )
+        self._scope: DnsScope | None = None
+        """The scope of the clients on this node's own ports."""
         self._reply_rate = ReplyRate(time.monotonic, random)
         self._datagrams: list[Datagrams] = []
         self._servers: list[asyncio.Server] = []
@@ -159,10 +162,11 @@ class DnsServer:
 
     def _open_udp(self, family: socket.AddressFamily, address: Address) -> None:
         self._datagrams.append(
-            Datagrams(
-                family, address, self._replies.reply, self._forward, self._counts, self._reply_rate
-            )
+            Datagrams(family, address, self._reply, self._forward, self._counts, self._reply_rate)
         )
+
+    def _reply(self, data: bytes, over_tcp: bool = False) -> bytes | Question | Alias | None:
+        return self._replies.reply(data, over_tcp, self._scope)
 
     def _close_datagrams(self) -> None:
         for each in self._datagrams:
@@ -188,6 +192,11 @@ class DnsServer:
         # If the identity may see all services, use the faster unfiltered view. The filter would
         # only hide health check details, which DNS never returns.
         self._known.look_at(whole if seen.catalog.shows("") else seen)
+        identity = self._registry.node.catalog.identities.by_name.get(DNS)
+        namespace = "" if identity is None else identity.grants.namespace
+        self._scope = (
+            DnsScope(Namespace(namespace, whole.site_names), ("*",)) if namespace else None
+        )
         self._replies.forget()
 
     async def stop(self) -> None:
@@ -217,7 +226,7 @@ class DnsServer:
         )
 
     def _answer_connection(self, connection: DnsConnection, data: bytes) -> None:
-        reply = self._replies.reply(data, over_tcp=True)
+        reply = self._reply(data, over_tcp=True)
         if isinstance(reply, bytes):
             connection.send(reply)
         elif reply is not None:
@@ -225,13 +234,15 @@ class DnsServer:
         else:
             self._counts.ignored += 1
 
-    async def answer_agent(self, request: AgentQuery, sender: str) -> AgentReply:
+    async def answer_agent(
+        self, request: AgentQuery, sender: str, scope: DnsScope | None
+    ) -> AgentReply:
         """Return the reply to an agent's query, and the complete answer if the agent lacks it.
 
         The reply is empty if the query should be ignored.
         """
         data, over_tcp, revision = request.query, request.over_tcp, self._registry.node.revision
-        reply = about = self._replies.reply(data, over_tcp)
+        reply = about = self._replies.reply(data, over_tcp, scope)
         if isinstance(reply, Question | Alias):
             if not request.may_forward and self._forwarder_for(reply, sender):
                 return AgentReply(b"", owner=self._owner_of_target(reply), needs_upstream=True)
@@ -246,7 +257,7 @@ class DnsServer:
         elif isinstance(about, Alias):
             source = about.answer, digest_of(about.answer)
         else:
-            source = self._replies.source_of(data, over_tcp)
+            source = self._replies.source_of(data, over_tcp, scope)
         if source is None:
             return AgentReply(reply, revision)
         answer, digest = source

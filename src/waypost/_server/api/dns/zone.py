@@ -61,9 +61,11 @@ from waypost._server.api.dns.names import (
 )
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.catalog.rows import Row, by_version, confirmed, unpack
+from waypost._server.registry.namespaces import DnsScope, full_name
+from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.split_weights import fractions_of, weights_of
 from waypost._server.runtime.chunking import at_once
-from waypost.model import Record, dotted_name, is_pickable
+from waypost.model import Record, dotted_name, is_pickable, namespace_of
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 """The maximum age of this node's data for which the node may still answer NXDOMAIN.
@@ -223,14 +225,14 @@ class Zone:
         self.own_address: bytes | None = None
         """This server's packed IP address, or None if it is unknown."""
 
-    def answer(self, question: Question) -> ZoneAnswer | None:
+    def answer(self, question: Question, scope: DnsScope | None = None) -> ZoneAnswer | None:
         """Answer a question, or return None if the name is outside the registry's domains."""
         meaning = self.names.meaning_of(question.labels)
         if isinstance(meaning, ForeignName):
             return None
         if question.rr_class not in (message.IN, message.CLASS_ANY):
             return ZoneAnswer(REFUSED, is_ours=False)
-        answer = self._answer(question, meaning)
+        answer = self._answer(question, meaning, scope)
         if answer is None or not answer.is_negative:
             return answer
         if self.may_deny and not self._names_unreached_site(answer.services):
@@ -249,10 +251,12 @@ class Zone:
         """True if this node's data is recent enough to answer NXDOMAIN."""
         return self._known.age_ms <= NEGATIVE_AGE_MS_MAX
 
-    def _answer(self, question: Question, meaning: Meaning) -> ZoneAnswer | None:
+    def _answer(
+        self, question: Question, meaning: Meaning, scope: DnsScope | None
+    ) -> ZoneAnswer | None:
         match meaning:
             case OfService(candidates):
-                return self._service(question, candidates)
+                return self._service(question, candidates, scope)
             case OfNode(name):
                 return self._node(question, name)
             case OfAddress(address):
@@ -268,7 +272,7 @@ class Zone:
             case Branch():
                 return self._negative(question, NOERROR)
             case Reverse(address):
-                return self._reverse(question, address)
+                return self._reverse(question, address, scope)
             case Unsupported():
                 # NXDOMAIN would mean that the service has no instances.
                 return ZoneAnswer(REFUSED, is_ours=False)
@@ -277,7 +281,12 @@ class Zone:
 
     # Services
 
-    def _service(self, question: Question, candidates: tuple[Candidate, ...]) -> ZoneAnswer:
+    def _service(
+        self, question: Question, candidates: tuple[Candidate, ...], scope: DnsScope | None
+    ) -> ZoneAnswer:
+        count = len(candidates)
+        if scope is not None:
+            candidates = _within(scope, candidates)
         names = tuple(candidate.service for candidate in candidates)
         if self._known.awaits_providers(names):
             return ZoneAnswer(SERVFAIL, is_ours=False)
@@ -286,7 +295,7 @@ class Zone:
             if registered is not None:
                 break
         else:
-            if any(map(self._known.hides, names)):
+            if len(names) < count or any(map(self._known.hides, names)):
                 return ZoneAnswer(REFUSED, is_ours=False)
             return self._negative(question, NXDOMAIN, services=names)
         limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
@@ -500,7 +509,9 @@ class Zone:
         answer = self._positive(question, items, depends_on_all=True)
         return msgspec.structs.replace(answer, extras=tuple(texts)) if items else answer
 
-    def _reverse(self, question: Question, address: bytes) -> ZoneAnswer | None:
+    def _reverse(
+        self, question: Question, address: bytes, scope: DnsScope | None
+    ) -> ZoneAnswer | None:
         """Answer a reverse lookup with node names, falling back to service names.
 
         Return None if the address is unknown, so that the query can be forwarded.
@@ -511,6 +522,7 @@ class Zone:
         ] or [
             self.names.written(tuple(dotted_name(service).encode().split(b".")), b"service")
             for service in self._known.services_at(address)
+            if scope is None or (namespace_of(service) and scope.includes(service))
         ]
         if not any(names):
             return None
@@ -522,6 +534,17 @@ class Zone:
                 if name
             )
         return self._positive(question, items, depends_on_all=True)
+
+
+def _within(scope: DnsScope, candidates: tuple[Candidate, ...]) -> tuple[Candidate, ...]:
+    """Return the candidates that a scope includes, with their full names."""
+    found: list[Candidate] = []
+    for candidate in candidates:
+        if candidate.service == OWN_SERVICE:
+            found.append(candidate)
+        elif scope.includes(service := full_name(candidate.service, scope.namespace)):
+            found.append(Candidate(service, candidate.tag))
+    return tuple(found)
 
 
 def _usable(records: Iterable[Record], tag: str, limit: int) -> list[Record]:

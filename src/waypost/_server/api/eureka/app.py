@@ -60,6 +60,7 @@ from waypost._server.interop.eureka.bodies import (
 )
 from waypost._server.interop.eureka.names import id_of, service_of
 from waypost._server.registry.auth.principals import require
+from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import Health, Instance, InstanceId, InstanceKey, ServiceName
@@ -166,10 +167,11 @@ class EurekaApi(HttpApi[Route[Handler]]):
         Unknown regions are ignored, as in Eureka.
         """
         view, others = self._view.most_shared(), self.reads.site_names[1:]
-        if not others:
-            return view
-        regions = _query(request).get("regions", "").lower().split(",")
-        return view.with_regions(frozenset(others).intersection(regions))
+        regions = _query(request).get("regions", "").lower().split(",") if others else ()
+        return view.variant(frozenset(others).intersection(regions), request.namespace)
+
+    def _local_view(self, request: Request) -> CatalogView:
+        return self._view.variant(frozenset(), request.namespace)
 
     async def _applications_response(self, what: What, request: Request) -> Response:
         form, gzip = _form(request), _accepts_gzip(request)
@@ -181,15 +183,17 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
     async def _application(self, request: Request, app: str) -> Response:
-        found = await self._view_for(request).application(service_of(app), _form(request))
+        found = await self._view_for(request).application(_service_of(request, app), _form(request))
         return await _found(request, found, f"Application {app!r} has no instances.")
 
     async def _instance(self, request: Request, app: str, instance: str) -> Response:
-        found = self._view.instance(service_of(app), id_of(instance), _form(request))
+        found = self._local_view(request).instance(
+            _service_of(request, app), id_of(instance), _form(request)
+        )
         return await _found(request, found, f"Application {app!r} has no instance {instance!r}.")
 
     async def _anywhere(self, request: Request, instance: str) -> Response:
-        found = await self._view.anywhere(id_of(instance), _form(request))
+        found = await self._local_view(request).anywhere(id_of(instance), _form(request))
         return await _found(request, found, f"Instance {instance!r} does not exist.")
 
     async def _with_address(self, field: str, request: Request, address: str) -> Response:
@@ -205,7 +209,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
             raise Invalid(
                 f"Mismatched appName, expecting {app.upper()!r} but was {info.app!r}", field="app"
             )
-        instance = instance_of(info)
+        instance = msgspec.structs.replace(instance_of(info), service=_service_of(request, app))
         await self.reads.make_fresh(_LATEST)
         # The lock does not order registrations at different nodes. If the older one wins there, the
         # client's next heartbeat has a newer timestamp, and makes the client register again.
@@ -244,7 +248,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return BufferedResponse.of()
 
     async def _refresh(self, request: Request, app: str, instance: str) -> None:
-        service, own_id = service_of(app), id_of(instance)
+        service, own_id = _service_of(request, app), id_of(instance)
         require(SetHealth(service, own_id, "passing"))
         if self.registry.is_connected(service, own_id):
             # A native client has taken over this instance id. Report success anyway, because a 404
@@ -263,15 +267,15 @@ class EurekaApi(HttpApi[Route[Handler]]):
                 "The instance has changed since it was registered. Register it again."
             )
 
-    async def _cancel(self, request: Request, app: str, instance: str) -> Response:  # noqa: ARG002
-        service, own_id = service_of(app), id_of(instance)
+    async def _cancel(self, request: Request, app: str, instance: str) -> Response:
+        service, own_id = _service_of(request, app), id_of(instance)
         require(Deregister(service, own_id))
         if not self.registry.is_connected(service, own_id):
             await self.registry.deregister(service, own_id)
         return BufferedResponse.of()
 
     async def _override(self, request: Request, app: str, instance: str) -> Response:
-        key, query = (service_of(app), id_of(instance)), _query(request)
+        key, query = (_service_of(request, app), id_of(instance)), _query(request)
         status, overrides = read_status(query.get("value", ""), "value"), self.features.overrides
         require(SetHealth(*key, "passing"))
         await self.reads.make_fresh(_LATEST)
@@ -290,7 +294,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return BufferedResponse.of()
 
     async def _end_override(self, request: Request, app: str, instance: str) -> Response:
-        key = service_of(app), id_of(instance)
+        key = _service_of(request, app), id_of(instance)
         value = _query(request).get("value", "UNKNOWN")
         health, why = health_of(read_status(value, "value"))
         require(SetHealth(*key, health, why))
@@ -306,7 +310,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def _merge_metadata(self, request: Request, app: str, instance: str) -> Response:
         values = OperatorValues(meta=own_meta(_query(request)))
-        await self.features.overrides.change(service_of(app), id_of(instance), values)
+        await self.features.overrides.change(_service_of(request, app), id_of(instance), values)
         return BufferedResponse.of()
 
     def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:
@@ -318,6 +322,10 @@ class EurekaApi(HttpApi[Route[Handler]]):
             return self.reads.catalog.declared(self.reads.record(service, instance_id))
         except (UnknownService, UnknownInstance):
             return "passing", ""
+
+
+def _service_of(request: Request, app: str) -> ServiceName:
+    return service_of(full_name(app, request.namespace))
 
 
 def _query(request: Request) -> dict[str, str]:

@@ -49,6 +49,13 @@ from waypost._server.interop.eureka.bodies import (
 from waypost._server.interop.eureka.names import app_of
 from waypost._server.interop.split_meta import SPARE_KEY
 from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.namespaces import (
+    NO_NAMESPACE,
+    Namespace,
+    full_name,
+    is_listed,
+    short_name,
+)
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
@@ -88,6 +95,8 @@ _GZIP_BYTES_MIN: Final = 1_024
 
 Compression runs in a worker thread. For smaller bodies, the overhead outweighs the benefit.
 """
+_VARIANTS_MAX: Final = 1_024
+"""The number of cached variants of a view. Each namespace that ever existed would leave one."""
 _Change = tuple[ServiceName, InstanceId, Action, Row | None]
 
 
@@ -200,14 +209,16 @@ class _Cache:
     def __init__(self, unfiltered: ReadView) -> None:
         self.responses = SharedResponses()
         self._unfiltered = unfiltered
-        self._shown: dict[tuple[frozenset[str], bool], dict[ServiceName, ApplicationView]] = {}
+        self._shown: dict[
+            tuple[frozenset[str], bool, bool], dict[ServiceName, ApplicationView]
+        ] = {}
         self._disputed: tuple[Revision, list[ServiceName]] = -1, []
 
     def applications(
-        self, regions: frozenset[str], is_shielded: bool
+        self, regions: frozenset[str], is_shielded: bool, is_short: bool
     ) -> dict[ServiceName, ApplicationView]:
-        if (shown := self._shown.get((regions, is_shielded))) is None:
-            shown = self._shown[regions, is_shielded] = {}
+        if (shown := self._shown.get((regions, is_shielded, is_short))) is None:
+            shown = self._shown[regions, is_shielded, is_short] = {}
             self._unfiltered.across_sites(regions).on_removal(shown, shown.pop)
         return shown
 
@@ -229,6 +240,7 @@ class CatalogView:
         reads: ReadView,
         whole: "CatalogView | None" = None,
         regions: frozenset[str] = frozenset(),
+        namespace: Namespace = NO_NAMESPACE,
     ) -> None:
         """Create a view. If ``reads`` is filtered, pass the unfiltered view as ``whole``.
 
@@ -243,12 +255,12 @@ class CatalogView:
             whole._by_address if whole else [InstanceIndex(each, _addresses_of) for each in sites]
         )
         self._reads = reads.across_sites(regions)
-        self._with_regions: dict[frozenset[str], CatalogView] = {regions: self}
+        self._variants = {(regions, namespace): self}
         self._cache: _Cache = whole._cache if whole else _Cache(reads)
-        self._regions = regions
+        self._regions, self._namespace = regions, namespace
         self._whole = whole
         self._audience = object()
-        """The part of a response's key that stands for this view's permissions and regions."""
+        """The part of a response's key that stands for this view's permissions and variant."""
 
     def most_shared(self) -> "CatalogView":
         """Return the unfiltered view if it currently has the same responses, or else this view.
@@ -259,11 +271,14 @@ class CatalogView:
         is_same = catalog.shows("") and not any(map(catalog.shields, self._cache.disputed()))
         return self._whole if self._whole and is_same else self
 
-    def with_regions(self, regions: frozenset[str]) -> "CatalogView":
-        """Return a view that also includes all instances of the given sites."""
-        if regions not in self._with_regions:
-            self._with_regions[regions] = CatalogView(self._reads, self, regions)
-        return self._with_regions[regions]
+    def variant(self, regions: frozenset[str], namespace: Namespace) -> "CatalogView":
+        """Return the view for a default namespace, with all instances of the given sites."""
+        if (view := self._variants.get((regions, namespace))) is None:
+            if len(self._variants) >= _VARIANTS_MAX:
+                self._variants.clear()
+            view = CatalogView(self._reads, self, regions, namespace)
+            self._variants[regions, namespace] = view
+        return view
 
     async def encoded(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Return the encoded response with either the full registry or the recent changes.
@@ -308,6 +323,8 @@ class CatalogView:
         else:
             changed = await _latest(changes, everything, catalog.now_ms)
         async for service, instance_id, action, last in cooperatively(changed):
+            if not is_listed(service, self._namespace):
+                continue
             # The history may be newer than the views. The views decide whether an instance exists,
             # so that the delta agrees with the hash code.
             shown = everything.get(service)
@@ -319,7 +336,7 @@ class CatalogView:
                 one = with_action(
                     encode(self._info(unpack(last), is_resolvable=True), form), "DELETED", form
                 )
-            by_app.setdefault(app_of(service), []).append(one)
+            by_app.setdefault(app_of(short_name(service, self._namespace)), []).append(one)
         parts = [
             await application(app, by_app.pop(app), form)
             async for app in cooperatively(list(by_app))
@@ -355,9 +372,9 @@ class CatalogView:
         Several services can use the same id, so the services that the client may change come first.
         Return None if no visible service has such an instance.
         """
-        services, catalog = await _services(self._by_id, instance_id), self._reads.catalog
+        services = await _services(self._by_id, instance_id)
         services.sort(key=lambda service: not is_allowed(Deregister(service, instance_id)))
-        for service in filter(catalog.shows, services):
+        for service in filter(self._lists, services):
             if found := self.instance(service, instance_id, form):
                 return found
         return None
@@ -376,7 +393,7 @@ class CatalogView:
         )
         names = set(await _services(self._by_address, address))
         # Instances registered through other APIs use their service name as the VIP address.
-        names |= {written_name(address), address}
+        names |= {full_name(each, self._namespace) for each in (written_name(address), address)}
         async for _, shown in self._each(sorted(filter(self._reads.catalog.shows, names))):
             instances, app = list[bytes](), ""
             async for key, info in cooperatively(shown.infos.items()):
@@ -397,13 +414,22 @@ class CatalogView:
         if names is None:
             names = self._reads.catalog.service_names()
         async for service in cooperatively(names):
-            if (shown := await self._service(service)) is not None:
+            if is_listed(service, self._namespace) and (shown := await self._service(service)):
                 yield service, shown
+
+    def _lists(self, service: ServiceName) -> bool:
+        return is_listed(service, self._namespace) and self._reads.catalog.shows(service)
+
+    def _is_short(self, service: ServiceName) -> bool:
+        """Return True if the service is shown without its namespace."""
+        return bool(self._namespace) and is_listed(service, self._namespace)
 
     async def _service(self, service: ServiceName) -> ApplicationView | None:
         """Return a view that is at least as recent as this call, or None without instances."""
         catalog = self._reads.catalog
-        shown = self._cache.applications(self._regions, catalog.shields(service))
+        shown = self._cache.applications(
+            self._regions, catalog.shields(service), self._is_short(service)
+        )
         revision, before = catalog.service_revision(service), shown.get(service)
         if revision is None:
             return None
@@ -442,9 +468,12 @@ class CatalogView:
         return view
 
     def _info(self, record: Record, *, is_resolvable: bool) -> InstanceInfo:
-        catalog = self._reads.catalog
+        catalog, shown = self._reads.catalog, record
+        if self._is_short(service := record.instance.service):
+            name = short_name(service, self._namespace)
+            shown = replace(record, instance=replace(record.instance, service=name))
         return info_of_record(
-            record,
+            shown,
             status=status_of(record, is_resolvable=is_resolvable),
             override=override_of(*catalog.declared(record)),
             ttl_ms=catalog.ttl_ms_of(record),

@@ -14,6 +14,7 @@ from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.responses import TEXT, BufferedResponse
 from waypost._server.api.http_server.tokens import consul_token, query_token, sent_token
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, current_account
+from waypost._server.registry.namespaces import NO_AGENT, NO_NAMESPACE, Namespace, default_namespace
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
@@ -78,11 +79,14 @@ class ApiDispatcher:
         try:
             if self.mode == "open":
                 self._hosts.check(request.headers)
+                request.namespace = self._namespace_of(request, None)
                 return api.at_once(request)
             if api.has_login or CONSOLE_HEADER in request.headers or request.path in _HEALTH_PATHS:
                 return None
             self._unwrap(request)
-            return self._filtered_for(self._principal_of(request, api), api).at_once(request)
+            principal = self._principal_of(request, api)
+            request.namespace = self._namespace_of(request, principal)
+            return self._filtered_for(principal, api).at_once(request)
         except Exception as error:  # ``serve`` tries again, and sends the error if it recurs.
             if not isinstance(error, WaypostError):
                 log.error("A request failed with an unexpected error.", exc_info=error)
@@ -112,6 +116,7 @@ class ApiDispatcher:
             principal,
             None if principal is None else principal.identity.grants,
         )
+        request.namespace = self._namespace_of(request, principal)
         PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
         ACCOUNT.set(current_account())
@@ -173,6 +178,17 @@ class ApiDispatcher:
         if principal is None or not principal.has_token:
             self._hosts.check(headers)
         return principal
+
+    def _namespace_of(self, request: Request, principal: Principal | None) -> Namespace:
+        """Return the default namespace of a request. The console uses only full names."""
+        agent, identities = request.client.agent, self._registry.node.catalog.identities
+        if CONSOLE_HEADER in request.headers:
+            return NO_NAMESPACE
+        token = ""
+        if principal is None and identities.by_token_hash:
+            token = query_token(request.query_string) or sent_token(request.headers)
+        name = default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
+        return Namespace(name, self._registry.unfiltered.site_names) if name else NO_NAMESPACE
 
     def _token_of(self, request: Request, api: AnyApi) -> str:
         if api.name != "consul":

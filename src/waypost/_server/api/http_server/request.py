@@ -12,6 +12,7 @@ from waypost._server.api.http_server.responses import BufferedResponse, Header, 
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.namespaces import NO_NAMESPACE
 
 BODY_BYTES_HELD: Final = 65_536
 """The number of request body bytes that may be buffered before the connection stops reading.
@@ -109,6 +110,7 @@ class Request:
         "is_revoked",
         "keeps",
         "method",
+        "namespace",
         "path",
         "query_string",
         "task",
@@ -122,6 +124,8 @@ class Request:
         self.query_string = head.query_string
         self.headers = head.headers
         """The headers. Replace the dict to change them, because other requests may share it."""
+        self.namespace = NO_NAMESPACE
+        """The client's default namespace, which the dispatcher sets."""
         self.keeps = head.keeps
         """True if the connection stays open after the response."""
         self.body: bytes | None = None if head.has_body else b""

@@ -14,6 +14,7 @@ import msgspec
 
 from waypost._server.api.nacos.catalog_view import CatalogView, page_fields, page_of
 from waypost._server.api.nacos.config_routes import ConfigRoutes
+from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.api.nacos.parameters import NacosParameters
 from waypost._server.api.nacos.payloads import NotServed
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, ListedHost, host_of
@@ -111,7 +112,7 @@ class AdminRoutes:
         names = [
             name
             async for name in cooperatively(await self._view.all_names(PRINCIPAL.get()))
-            if name.namespace == (given.namespace_id or PUBLIC)
+            if name.namespace == namespace_for(given.namespace_id, PRINCIPAL.get())
             and given.group_name_param in name.group
             and given.service_name_param in name.name
         ]

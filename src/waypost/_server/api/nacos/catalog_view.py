@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from waypost._protocol import wire
 from waypost._protocol.preference import Claim, Preference, claim_of, tiers_of
 from waypost._protocol.routing import RoutingRule
+from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.api.nacos.registrations import owner_of
 from waypost._server.catalog.permissions import denied, may_request
@@ -488,7 +489,7 @@ class CatalogView:
         """Return the sorted names of the services in a group."""
         if group == "*":
             raise Invalid("The groupName must not be a pattern. Name one group.", field="groupName")
-        requested = read_name(namespace, group, "any")
+        requested = read_name(namespace_for(namespace, principal), group, "any")
         names = cooperatively(await self.all_names(principal))
         place = requested.namespace, requested.group
         return sorted([each.name async for each in names if (each.namespace, each.group) == place])

@@ -381,7 +381,7 @@ class ConnectedClient(GrpcConnection):
         """Handle a request and return the response, or None if the response will be sent later."""
         kind = type(request)
         if isinstance(request, _NAMING_READS):
-            hosts = self._clients.view.host_list(request.name(), principal)
+            hosts = self._clients.view.host_list(request.name(principal), principal)
             if not hosts.is_costly:
                 return self._read(request, hosts, principal)
         if type(request) is payloads.ConfigQueryRequest:
@@ -423,7 +423,7 @@ class ConnectedClient(GrpcConnection):
         PROTOCOL.set(NACOS)
         try:
             if isinstance(request, _NAMING_READS):
-                hosts = self._clients.view.host_list(request.name(), principal)
+                hosts = self._clients.view.host_list(request.name(principal), principal)
                 await hosts.prepare()
                 response = self._read(request, hosts, principal)
             else:
@@ -447,10 +447,10 @@ class ConnectedClient(GrpcConnection):
         clients = self._clients
         match request:
             case InstanceRequest(type="deregisterInstance"):
-                await self._deregister(request.name(), request.host())
+                await self._deregister(request.name(principal), request.host())
                 return {"type": request.type}
             case InstanceRequest():
-                name, host = request.name(), request.host()
+                name, host = request.name(principal), request.host()
                 session = await self._session_of(principal) if host.ephemeral else ""
                 # As in Nacos, a registration replaces the connection's other hosts in the service.
                 if clients.registrations.holds_others(name, host, session):
@@ -462,7 +462,7 @@ class ConnectedClient(GrpcConnection):
                     self._standby.forget_service(name, but={id_of(name, host)})
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
-                name, hosts = request.name(), request.instances or []
+                name, hosts = request.name(principal), request.instances or []
                 await clients.registrations.replace_all(
                     name, hosts, await self._session_of(principal)
                 )
@@ -590,7 +590,7 @@ class ConnectedClient(GrpcConnection):
         session, host = self._sessions.get(principal), request.instance
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
-        name, registrations = request.name(), self._clients.registrations
+        name, registrations = request.name(principal), self._clients.registrations
         if (
             self._standby is not None
             or name in self._offered.values()

@@ -8,8 +8,10 @@ import msgspec
 
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
+from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import NacosName, read_name
+from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, repr_without
 from waypost.model._limits import BODY_BYTES_MAX, ITEMS_MAX
@@ -100,7 +102,8 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     __repr__ = repr_without("access_token", "password")
 
     def name(self) -> NacosName:
-        return read_name(self.namespace_id, self.group_name, self.service_name)
+        namespace = namespace_for(self.namespace_id, PRINCIPAL.get())
+        return read_name(namespace, self.group_name, self.service_name)
 
     def host(self) -> Host:
         """Build the host that the parameters describe."""

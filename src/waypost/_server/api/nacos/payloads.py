@@ -14,11 +14,13 @@ import msgspec
 
 from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.name_caches import name_cache
+from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.catalog.permissions import NEEDS_TOKEN
 from waypost._server.interop import protobuf
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import NacosName, read_name
 from waypost._server.interop.protobuf import FieldValues
+from waypost._server.registry.auth.principals import Principal
 from waypost.errors import (
     Denied,
     Invalid,
@@ -112,8 +114,10 @@ class NamingRequest(Message, frozen=True, kw_only=True):
     group_name: str | None = None
     service_name: str | None = None
 
-    def name(self) -> NacosName:
-        return read_name(self.namespace, self.group_name, self.service_name)
+    def name(self, principal: Principal | None) -> NacosName:
+        return read_name(
+            namespace_for(self.namespace, principal), self.group_name, self.service_name
+        )
 
 
 class InstanceRequest(NamingRequest, frozen=True):

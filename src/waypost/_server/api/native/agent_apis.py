@@ -5,6 +5,7 @@ from typing import Protocol
 
 from waypost._protocol.wire import AgentQuery, AgentReply
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
+from waypost._server.registry.namespaces import DnsScope
 
 
 class AgentApis(Protocol):
@@ -18,6 +19,8 @@ class AgentApis(Protocol):
         """Return the protocol for an agent's connection that carries one gRPC stream."""
         ...
 
-    async def answer_dns(self, request: AgentQuery, sender: str) -> AgentReply:
+    async def answer_dns(
+        self, request: AgentQuery, sender: str, scope: DnsScope | None
+    ) -> AgentReply:
         """Return the reply to the DNS query of the agent at the IP address ``sender``."""
         ...

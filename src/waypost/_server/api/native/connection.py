@@ -22,6 +22,8 @@ from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import UNFINISHED
+from waypost._server.registry.auth.principals import identity_namespace
+from waypost._server.registry.namespaces import AgentDefault
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, CLAIM, PEER_HELLO
@@ -31,6 +33,7 @@ from waypost.errors import (
     ProtocolViolation,
     WaypostError,
 )
+from waypost.model import validate_namespace
 from waypost.model._limits import REQUEST_BYTES_MAX
 
 log = logging.getLogger("waypost.api.native")
@@ -208,7 +211,9 @@ class NativeConnection(FramedConnection):
             tunnel = wire.decode_agent_tunnel(body)
             validate_node(NodeEntry(tunnel.name, tunnel.address))
             principal = self.client_info.identify(tunnel.token)
-            agent = ForwardingAgent(tunnel.name, tunnel.address, principal)
+            namespace = tunnel.namespace and validate_namespace(tunnel.namespace)
+            default = AgentDefault(namespace or identity_namespace(principal), tunnel.default_hash)
+            agent = ForwardingAgent(tunnel.name, tunnel.address, principal, default)
             agent.require_grant()
             if tunnel.api == "xds":
                 protocol = self._agent_apis.accept_xds_tunnel(agent)

@@ -44,10 +44,12 @@ from waypost._server.registry.auth.principals import (
     PROTOCOL,
     Principal,
     identity_name,
+    identity_namespace,
     not_admitted,
     principal_of,
 )
 from waypost._server.registry.auth.token_expiry import left_ms
+from waypost._server.registry.namespaces import scope_of_agent
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import pause
@@ -411,7 +413,8 @@ class RequestHandler:
         else:
             query = _bounded(wire.decode_agent_query(body))
             self._require(kind, RUN_AGENT, query.name)
-            answer = partial(self._agent_apis.answer_dns, query, self._client_address)
+            scope = scope_of_agent(query.namespace, self._principal, self._reads.site_names)
+            answer = partial(self._agent_apis.answer_dns, query, self._client_address, scope)
             self._respond_to_anyone(frame_id, answer, body)
 
     def _respond_to_anyone(
@@ -513,7 +516,7 @@ class RequestHandler:
             self._node.age_ms if self._node.is_cut_off else 0,
             self._node.settings.public_host if is_loopback(self._client_address) else "",
             self._features.traffic.interval_ms if hello.traffic else 0,
-            "" if self._principal is None else self._principal.identity.grants.namespace,
+            identity_namespace(self._principal),
             self._node.catalog.identities.has_namespaces,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))

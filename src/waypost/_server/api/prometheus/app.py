@@ -18,9 +18,10 @@ from waypost._server.api.http_server.requests import Parameters
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.api.prometheus.targets import group_of
 from waypost._server.catalog.rows import Row, unpack
+from waypost._server.registry.namespaces import is_listed, service_in
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, json_array
-from waypost.model import HEALTHS, HealthFilter, Query, validate_query, validate_service
+from waypost.model import HEALTHS, HealthFilter, Query, validate_query
 
 PATH: Final = "/prometheus/sd"
 PARAMETERS: Final = ("service", "tag", "zone", "version", "meta.*", "health", "site")
@@ -55,7 +56,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
             meta=params.pairs("meta."),
         )
         validate_query(query)
-        services = map(validate_service, params.all("service"))
+        services = (service_in(name, request.namespace) for name in params.all("service"))
         names = list(dict.fromkeys(services))
         # List the instances of only one site, without falling back to other sites. Otherwise, the
         # Prometheus servers of two sites would scrape the same instance.
@@ -63,9 +64,9 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         await reads.make_fresh(Resolve(""))
         if not names:
             reads.admit("list")
-            names = reads.catalog.service_names()
+            names = [n for n in reads.catalog.service_names() if is_listed(n, request.namespace)]
         rows: list[Row] = []
         async for name in cooperatively(names):
             rows += await reads.select_rows(name, query)
-        groups = (_encode(group_of(unpack(row))) for row in rows)
+        groups = (_encode(group_of(unpack(row), request.namespace)) for row in rows)
         return ChunkedResponse(await json_array(groups), b"application/json")

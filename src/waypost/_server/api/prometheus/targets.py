@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.host_port import join_host_port
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, short_name
 from waypost.model import Instance, Record
 
 METRICS_PORT: Final = "metrics"
@@ -33,10 +34,10 @@ class Group(msgspec.Struct, frozen=True, gc=False):
     labels: dict[str, str]
 
 
-def group_of(record: Record) -> Group:
+def group_of(record: Record, namespace: Namespace = NO_NAMESPACE) -> Group:
     instance = record.instance
     labels = {
-        "__meta_waypost_service": instance.shown_service,
+        "__meta_waypost_service": short_name(instance.shown_service, namespace),
         "__meta_waypost_id": instance.id,
         "__meta_waypost_host": instance.host,
         "__meta_waypost_port": str(instance.port),

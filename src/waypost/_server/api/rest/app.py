@@ -28,6 +28,7 @@ from waypost._server.api.rest.handlers import etag, has_current, service_respons
 from waypost._server.api.rest.openapi import Operation, document
 from waypost._server.api.rest.routes import CONSOLE_HANDLERS, OPERATIONS, SERVICES_PATH
 from waypost._server.features.container import Features
+from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import is_large
 from waypost.errors import Denied, Invalid, TokenExpired, Unauthenticated, WaypostError
@@ -92,7 +93,7 @@ class RestApi(HttpApi[Operation]):
         if not is_plain or not path.startswith(_SERVICES_PREFIX):
             return None
         started = time.perf_counter()
-        name = path[len(_SERVICES_PREFIX) :]
+        name = full_name(path[len(_SERVICES_PREFIX) :], request.namespace)
         if self._has_sites and not self.reads.is_local(name):
             return None
         service = self._encoded_service(name)

@@ -13,9 +13,10 @@ from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.streams import EventStreams
 from waypost._server.features.checks.reachability import BackgroundTests
 from waypost._server.features.container import Features
+from waypost._server.registry.namespaces import full_name, service_in
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Instance, validate_instance_id, validate_service
+from waypost.model import Instance, ServiceName, validate_instance_id, validate_service
 
 
 class RestState:
@@ -66,15 +67,19 @@ class Call:
         self.reads = reads
         self.request = request
         self.query = query
-        self.name = parameters.get("service", "")
-        """The service name as written in the path, before normalization."""
-        self.service = validate_service(self.name) if self.name else ""
+        self.name = full_name(parameters.get("service", ""), request.namespace)
+        """The full name of the service in the path, before normalization."""
+        self.service = validate_service(self.name) if "service" in parameters else ""
         self.id = parameters.get("id", "")
         self.file = parameters.get("file", "")
         self.check = parameters.get("check", "")
         for one in (self.id, self.check):
             if one:
                 validate_instance_id(one)
+
+    def service_of(self, name: str) -> ServiceName:
+        """Return the service that a name in the query or the body refers to."""
+        return service_in(name, self.request.namespace)
 
     @property
     def sender(self) -> str:

@@ -32,7 +32,7 @@ from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.runtime.chunking import cooperatively, json_array, select_in_slices
 from waypost.errors import Invalid, Rejected
-from waypost.model import Query, Revision, validate_service
+from waypost.model import Query, Revision
 from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
@@ -199,7 +199,7 @@ async def history(call: Call) -> Response:
     query, service = call.query, call.query.one("service")
     request = Inspect(
         "history",
-        service and validate_service(service),
+        service and call.service_of(service),
         query.one("id"),
         _time_parameter(call, "since", 0),
         query.number("before"),
@@ -281,9 +281,7 @@ async def _override(call: Call, values: OperatorValues, *reset: OverrideField) -
 
 async def list_overrides(call: Call) -> Response:
     service = call.query.one("service")
-    return json_response(
-        await call.features.overrides.listed(service and validate_service(service))
-    )
+    return json_response(await call.features.overrides.listed(service and call.service_of(service)))
 
 
 async def get_override(call: Call) -> Response:

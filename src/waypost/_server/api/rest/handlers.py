@@ -49,6 +49,7 @@ from waypost._server.api.rest.streams import EventStream
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL, current_account
 from waypost._server.registry.metrics import metric
+from waypost._server.registry.namespaces import full_name, is_listed
 from waypost._server.registry.operations.incarnations import validate_incarnation
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
@@ -64,7 +65,6 @@ from waypost.model import (
     lane_name,
     validate_lane,
     validate_query,
-    validate_service,
 )
 
 _JSON: Final = [(b"content-type", b"application/json")]
@@ -159,10 +159,10 @@ async def batch(call: Call, body: Batch) -> Response:
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
-    registry, service = call.registry, validate_service(item.service)
+    registry, service = call.registry, call.service_of(item.service)
     match item:
         case RegisterItem():
-            instance = item.instance(item.service, item.id)
+            instance = item.instance(full_name(item.service, call.request.namespace), item.id)
             done = await registry.register(
                 instance,
                 ttl_ms=item.ttl_ms,
@@ -213,6 +213,7 @@ async def list_services(call: Call) -> Response:
     views = [
         ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
         async for s in cooperatively(listed.services)
+        if is_listed(s.service, call.request.namespace)
     ]
     return json_response(ServicesResponse(listed.revision, listed.age_ms, listed.source, views))
 
@@ -298,7 +299,7 @@ async def watch(call: Call) -> EventStream:
     The stream starts with a snapshot or, if the client is resuming, with the changes that the
     client has missed.
     """
-    services = frozenset(map(validate_service, call.query.all("service")))
+    services = frozenset(map(call.service_of, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
     since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
     streams = call.state.streams

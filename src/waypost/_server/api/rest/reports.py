@@ -7,4 +7,4 @@ from waypost._server.api.rest.handlers import json_response
 
 
 async def report_attempts(call: Call, body: AttemptReport) -> Response:
-    return json_response(await call.features.attempts.accept(body))
+    return json_response(await call.features.attempts.accept(body, call.request.namespace))

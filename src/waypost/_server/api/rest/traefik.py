@@ -2,7 +2,7 @@
 
 The operator writes the routers, so a tenant cannot expose an instance or take over a route by
 registering it. Each service is one weighted list of servers, whose name in Traefik's access log is
-therefore the name of the Waypost service.
+therefore the name that the request has used for the service.
 
 Only a router can match a header. For lanes, the operator names a parent router, whose children are
 defined here. They see only the requests that the parent has matched, after its middlewares.
@@ -57,7 +57,7 @@ async def traefik_configuration(call: Call) -> Response:
     parts.append(b'"services":{')
     async for name in cooperatively(names):
         parts.append(b'%b"%b":{"loadBalancer":{' % (b"," * (name != names[0]), name.encode()))
-        parts += [*await _cached_servers(call, reads, name), b"}}"]
+        parts += [*await _cached_servers(call, reads, call.service_of(name)), b"}}"]
     return response_of(compacted([*parts, b"}}}"]), b"application/json", [])
 
 
@@ -75,7 +75,7 @@ async def _child_routers(call: Call, reads: ReadView) -> dict[ServiceName, objec
         by_service.setdefault(validate_service(service), []).append(parent)
     routers: dict[ServiceName, object] = {}
     async for service, refs in cooperatively(by_service.items()):
-        for lane in ("", *reads.catalog.lanes(service)):
+        for lane in ("", *reads.catalog.lanes(call.service_of(service))):
             rule = (
                 f"HeaderRegexp(`{HEADER}`, `^{pattern_of(lane)}$`)" if lane else "PathRegexp(`.*`)"
             )

@@ -32,17 +32,17 @@ from waypost._protocol.statuses import (
 )
 from waypost._protocol.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
 from waypost._protocol.traffic import PATIENCE_S, STREAM_S, TrafficReport
-from waypost._server.api.xds.messages import client_of, parse
-from waypost._server.api.xds.names import MARKED_SUFFIX, ROUTE_PREFIX, catalog_name_of
+from waypost._server.api.xds.messages import parse
+from waypost._server.api.xds.names import MARKED_SUFFIX, ROUTE_PREFIX
 from waypost._server.api.xds.report_reader import (
     CHARS_PER_ENTRY,
     STEP_COST,
     AddressesOf,
     ReportReader,
 )
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, ServiceName, is_lane
-from waypost.model._limits import STRING_CHARS_MAX
 
 _DOWNSTREAM_END, _UPSTREAM_PERIODIC, _UPSTREAM_END = 6, 8, 9
 """The values of ``AccessLogType`` for a call, an open attempt and a finished attempt."""
@@ -89,8 +89,8 @@ class AccessLogs(ReportReader):
 
     source = "envoy"
 
-    def __init__(self, addresses_of: AddressesOf) -> None:
-        super().__init__(addresses_of)
+    def __init__(self, addresses_of: AddressesOf, namespace: Namespace = NO_NAMESPACE) -> None:
+        super().__init__(addresses_of, namespace)
         self._abandoned = Counter[tuple[_Target, str, int]]()
         """The attempts that Envoy did not wait for, with their status and bucket."""
         self._timeouts = Counter[_Target]()
@@ -106,7 +106,8 @@ class AccessLogs(ReportReader):
     def read(self, data: bytes) -> Iterator[int]:
         """Count the entries of a ``StreamAccessLogsMessage``."""
         message = parse("StreamAccessLogsMessage", data)
-        self.client, cost = self.client or client_of(message.identifier), 0
+        self._identify(message.identifier)
+        cost = 0
         targets: dict[tuple[str, bytes, bool], _Target | None] = {}
         for entry in message.http_logs.log_entry:
             common = entry.common_properties
@@ -134,7 +135,7 @@ class AccessLogs(ReportReader):
 
     def _find(self, cluster: str, encoded_address: bytes, is_marked: bool) -> Steps[_Target | None]:
         """Return None if the cluster is not a service. The id is "" for an unknown address."""
-        service = _service_of(cluster)
+        service = self._service_of(cluster)
         steps = self._addresses_of(service) if service else None
         if steps is None or not (addresses := (yield from steps)):
             return None
@@ -190,7 +191,7 @@ class AccessLogs(ReportReader):
             # marked calls is not the name of a cluster.
             route = common.route_name if cause == _NO_INSTANCE else ""
             cluster = route.removeprefix(ROUTE_PREFIX)
-            if cluster != route and (service := _service_of(cluster)) and not is_lane(service):
+            if cluster != route and (service := self._service_of(cluster)) and not is_lane(service):
                 calls[service, "no_instance"] += 1
             return
         service, _, _, is_marked = target
@@ -245,10 +246,6 @@ def _uncharged(steps: Steps[_T]) -> Generator[int, None, _T]:
             result: _T = end.value
             return result
         yield 0
-
-
-def _service_of(cluster: str) -> ServiceName:
-    return catalog_name_of(cluster) if len(cluster) <= STRING_CHARS_MAX else ""
 
 
 def _cause_of(common: Any) -> str:

@@ -41,6 +41,7 @@ class DeltaRequest(msgspec.Struct, frozen=True, gc=False):
     """The resource versions that the client kept from an earlier stream, keyed by name."""
     nonce: str = ""
     error: str | None = None
+    namespace: str = ""
 
 
 _DeltaSubscription = Subscription[str]

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from waypost._protocol.statuses import UNKNOWN
-from waypost._server.api.xds.messages import client_of, parse
-from waypost._server.api.xds.names import catalog_name_of, version_in
+from waypost._server.api.xds.messages import parse
+from waypost._server.api.xds.names import version_in
 from waypost._server.api.xds.report_reader import CHARS_PER_ENTRY, STEP_COST, ReportReader
 from waypost._server.api.xds.schema import encode
 from waypost.errors import Invalid
@@ -44,10 +44,11 @@ class LoadReports(ReportReader):
                 "Envoy's load reports would count the requests in its access logs twice. Remove "
                 "load_stats_config, and configure the access log service instead."
             )
-        self.client, self.age_s, cost = self.client or client_of(message), 0.0, 0
+        self._identify(message)
+        self.age_s, cost = 0.0, 0
         for cluster in message.cluster_stats:
             name = cluster.cluster_name
-            if service := catalog_name_of(name) if len(name) <= STRING_CHARS_MAX else "":
+            if service := self._service_of(name):
                 interval, is_marked = cluster.load_report_interval, is_lane(service)
                 age_s = min(interval.seconds + interval.nanos / 1e9, _AGE_S_MAX)
                 self.age_s = max(self.age_s, age_s)

@@ -10,16 +10,18 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
+from waypost._protocol.xds_nodes import NAMESPACE_PREFIX
 from waypost._server.api.xds.delta import DeltaRequest
 from waypost._server.api.xds.resources import Resource
 from waypost._server.api.xds.sotw import SotwRequest
 from waypost._server.api.xds.stream import Response, validate_count
 from waypost._server.interop import protobuf
 from waypost.errors import Invalid, shortened
+from waypost.model import validate_namespace
 from waypost.model._limits import TEXT_CHARS_MAX
 
 FIELDS: Final = {
-    "Node": {1: "string id", 6: "string user_agent_name"},
+    "Node": {1: "string id", 2: "string cluster", 6: "string user_agent_name"},
     "Status": {2: "string message"},
     "Entry": {1: "string key", 2: "string value"},
     "DiscoveryRequest": {
@@ -146,6 +148,7 @@ def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
         nonce=message.response_nonce,
         version=message.version_info,
         error=_error(message),
+        namespace=namespace_in(message),
     )
     return request, client_of(message)
 
@@ -166,6 +169,7 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
         initial={each.key: each.value for each in message.initial_resource_versions},
         nonce=message.response_nonce,
         error=_error(message),
+        namespace=namespace_in(message),
     )
     return request, client_of(message)
 
@@ -204,6 +208,13 @@ def client_of(message: Any) -> str:
     """Return the name in a message's ``node`` field."""
     node = message.node
     return shortened(" ".join(filter(None, (node.id, node.user_agent_name))), TEXT_CHARS_MAX)
+
+
+def namespace_in(message: Any) -> str:
+    """Return the namespace that a message's ``node`` field selects, or "" if it selects none."""
+    cluster: str = message.node.cluster
+    has_namespace = cluster.startswith(NAMESPACE_PREFIX)
+    return validate_namespace(cluster.removeprefix(NAMESPACE_PREFIX)) if has_namespace else ""
 
 
 def _resources(resources: list[Resource]) -> Iterator[bytes]:

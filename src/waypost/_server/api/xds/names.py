@@ -13,13 +13,18 @@ Each cluster has three variants, because Envoy has one protocol per cluster, and
 of Envoy's fields. Envoy uses ``orders`` for HTTP/1.1 and ``orders:h2`` for HTTP/2. The listener
 leads a proxyless gRPC client to the routes and the cluster ``orders:grpc``.
 
+For a client whose default namespace is ``team-a``, the name ``orders`` also refers to that service.
+``full_resource`` and ``short_resource`` convert such names. The other functions know no default.
+
 Clients repeat two other names in their reports. The name of a route contains its cluster, and the
 sub-zone of a locality contains the version of its instances.
 """
 
+from collections.abc import Callable
 from typing import Final, Literal
 from urllib.parse import quote, unquote
 
+from waypost._server.registry.namespaces import Namespace, full_name, short_name
 from waypost.errors import Invalid
 from waypost.model import ServiceName, dotted_name, is_lane, lane_name, split_lane, validate_service
 
@@ -73,6 +78,23 @@ def name_of(service: ServiceName, lane: str = "", variant: Variant = HTTP1) -> s
     """Return a service's canonical resource name, as used in wildcard results and references."""
     name = quote(dotted_name(lane_name(service, lane)), safe="/")
     return f"{name}:{variant}" if variant else name
+
+
+def full_resource(name: str, namespace: Namespace) -> str:
+    """Return the resource name without a default namespace that equals a client's name."""
+    return _renamed(name, full_name, namespace)
+
+
+def short_resource(name: str, namespace: Namespace) -> str:
+    """Return the name under which a client with a default namespace receives a resource."""
+    return _renamed(name, short_name, namespace)
+
+
+def _renamed(name: str, convert: Callable[[str, Namespace], str], namespace: Namespace) -> str:
+    if not namespace or not (found := catalog_name_of(name)):
+        return name
+    _, colon, suffix = name.partition(":")
+    return name_of(convert(found, namespace)) + colon + suffix
 
 
 def sub_zone_of(version: str, weight: int) -> str:

@@ -2,13 +2,17 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from waypost._protocol.tally import Tally
 from waypost._protocol.traffic import TrafficReport, TrafficSource
+from waypost._server.api.xds.messages import client_of, namespace_in
+from waypost._server.api.xds.names import catalog_name_of, full_resource
 from waypost._server.features.traffic.addresses import ServiceAddresses
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.runtime.chunking import Steps
 from waypost.model import ServiceName
+from waypost.model._limits import STRING_CHARS_MAX
 
 STEP_COST: Final = 32
 """The cost at which a step ends. The step then takes about 0.15 ms, and its overhead is small."""
@@ -24,7 +28,8 @@ class ReportReader(ABC):
 
     source: ClassVar[TrafficSource]
 
-    def __init__(self, addresses_of: AddressesOf) -> None:
+    def __init__(self, addresses_of: AddressesOf, namespace: Namespace = NO_NAMESPACE) -> None:
+        self._namespace = namespace
         self._addresses_of = addresses_of
         self.tally = Tally()
         self.client = ""
@@ -40,6 +45,18 @@ class ReportReader(ABC):
     def request(self, interval_s: float) -> bytes | None:  # noqa: ARG002
         """Return the message that makes the client start reporting, if it needs one."""
         return None
+
+    def _identify(self, message: Any) -> None:
+        """Read the ``node`` field, which a client may send only in its first message."""
+        self.client = self.client or client_of(message)
+        if selected := namespace_in(message):
+            self._namespace = Namespace(selected, self._namespace.sites)
+
+    def _service_of(self, cluster: str) -> ServiceName:
+        """Return the service and the lane of a cluster, or "" if its name is invalid."""
+        if len(cluster) > STRING_CHARS_MAX:
+            return ""
+        return catalog_name_of(full_resource(cluster, self._namespace))
 
     @abstractmethod
     def read(self, data: bytes) -> Iterator[int]:

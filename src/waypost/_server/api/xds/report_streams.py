@@ -29,6 +29,7 @@ from waypost._server.features.traffic.reports import INTERVAL_S_MAX, may_report
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal, identity_name
+from waypost._server.registry.namespaces import Namespace
 from waypost._server.runtime.chunking import Steps, pause
 from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Denied, Invalid, Overloaded, Unavailable
@@ -109,9 +110,10 @@ class ReportStream:
         budget: ReportBudget,
         admitted: tuple[Principal | None, ClientInfo],
         check_access: Callable[[], None],
+        namespace: Namespace,
     ) -> None:
         """``check_access`` raises an error once the client must authenticate again."""
-        self._reader = kind(self._addresses_of)
+        self._reader = kind(self._addresses_of, namespace)
         self._traffic, self._addresses, self._budget = features.traffic, features.addresses, budget
         self._principal, self._client_info = admitted
         self._check_access = check_access

@@ -41,14 +41,17 @@ from waypost._server.api.xds.names import (
     HTTP2,
     MARKED_SUFFIX,
     ROUTE_PREFIX,
+    full_resource,
     is_canonical,
     lane_of,
     name_of,
     service_of,
+    short_resource,
     variant_of,
 )
 from waypost._server.api.xds.schema import TYPE_PREFIX, Message, encode, pack
 from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
 from waypost.model import Record, Revision, ServiceName, lane_name, split_lane
@@ -230,6 +233,17 @@ def _endpoint(endpoint: XdsEndpoint) -> bytes:
     return encode("LocalityLbEndpoints", {"lb_endpoints": [entry]})
 
 
+def _spelling_of(kind: Kind, name: str, namespace: Namespace) -> str:
+    """Return the name of the service in a resource's references to other resources.
+
+    Envoy's routes must name the clusters as its wildcard subscription does. All other resources
+    keep the requested name, by which an agent groups them in its cache.
+    """
+    if kind == RDS and variant_of(name) != GRPC:
+        name = short_resource(full_resource(name, namespace), namespace)
+    return service_of(name)
+
+
 def _uses_instances(kind: Kind, name: str) -> bool:
     return kind == EDS or (kind == CDS and variant_of(name) == GRPC)
 
@@ -259,7 +273,7 @@ class ResourceCache:
         """The resources for shielded tenants, or None if this cache contains them."""
         self._missing_sites = missing_sites
         self._catalog = catalog
-        self._cache: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
+        self._cache: dict[ServiceName, dict[tuple[Kind, str, str], Resource]] = {}
         self._warned: set[ServiceName] = set()
         self._current: dict[ServiceName, Assignments] = {}
         """The assignments of each small service, until the service changes."""
@@ -267,16 +281,19 @@ class ResourceCache:
         """The revision and the assignments of each large service, as of ``prepare``."""
         self._preparing = asyncio.Lock()
 
-    async def prepare(self, kind: Kind, name: str) -> None:
+    async def prepare(
+        self, kind: Kind, requested: str, namespace: Namespace = NO_NAMESPACE
+    ) -> None:
         """Encode a resource ahead of ``find``, in time slices if its service is large.
 
         If a large service changes meanwhile, ``find`` returns the earlier state, and
         ``is_outdated`` returns True.
         """
-        service = service_of(name)
+        service = service_of(name := full_resource(requested, namespace))
         if shielded := self.shielded(service):
-            await shielded.prepare(kind, name)
-        if not self._is_known(service) or (kind, name) in self._cache.get(service, ()):
+            await shielded.prepare(kind, requested, namespace)
+        key = kind, requested, _spelling_of(kind, requested, namespace)
+        if not self._is_known(service) or key in self._cache.get(service, ()):
             return
         if _uses_instances(kind, name) and is_large(self._catalog().rows(self._source_of(name))):
             source = self._source_of(name)
@@ -289,7 +306,7 @@ class ResourceCache:
                     revision = catalog.service_revision(source)
                     steps = assignments_of(catalog.records(source), self._rule(source))
                     self._prepared[source] = revision, await in_slices(steps)
-        self.find(kind, name)
+        self.find(kind, requested, namespace)
 
     def is_outdated(self, kind: Kind, name: str) -> bool:
         """Return True if a large service has changed since this resource was prepared."""
@@ -322,7 +339,9 @@ class ResourceCache:
         service, lane = service_of(name), lane_of(name)
         return lane_name(service, lane) if lane in self._catalog().lanes(service) else service
 
-    def find(self, kind: Kind, name: str) -> Resource | None:
+    def find(
+        self, kind: Kind, requested: str, namespace: Namespace = NO_NAMESPACE
+    ) -> Resource | None:
         """Return the resource with this name, or None if the name is not a valid service name.
 
         A service without instances still has a listener, routes and a cluster, but no endpoints.
@@ -330,20 +349,21 @@ class ResourceCache:
         listener. Keeping the listener also avoids a problem in grpc-js 1.14, which ignores a
         listener that is deleted and later restored unchanged.
         """
-        service = service_of(name)
+        service = service_of(name := full_resource(requested, namespace))
         if not service:
             return None
+        spelling = _spelling_of(kind, requested, namespace)
         # Don't cache resources for unknown services, because clients can request any number of
         # names.
         if not self._is_known(service):
             self._prepared.pop(service, None)
-            return encode_resource(kind, name, service)
+            return encode_resource(kind, requested, spelling)
         cached = self._cache.setdefault(service, {})
-        found = cached.get((kind, name))
+        found = cached.get((kind, requested, spelling))
         if found is None:
-            found = encode_resource(kind, name, service, self._assignments(kind, name))
+            found = encode_resource(kind, requested, spelling, self._assignments(kind, name))
             if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, name):
-                cached[kind, name] = found
+                cached[kind, requested, spelling] = found
         return found
 
     def awaits_site(self, name: str) -> bool:
@@ -436,16 +456,17 @@ class FilteredResources:
         self._whole = whole
         self._catalog = catalog
 
-    def find(self, kind: Kind, name: str) -> Resource | None:
+    def find(self, kind: Kind, name: str, namespace: Namespace = NO_NAMESPACE) -> Resource | None:
         """Return the resource with this name.
 
         If the principal may not see the service, the resource has no endpoints.
         """
-        service = service_of(name)
+        service = service_of(full_resource(name, namespace))
         if service and not self._catalog().shows(service):
-            return encode_resource(kind, name, service)
+            return encode_resource(kind, name, _spelling_of(kind, name, namespace))
         is_shielded = self._catalog().shields(service)
-        return ((is_shielded and self._whole.shielded(service)) or self._whole).find(kind, name)
+        cache = (is_shielded and self._whole.shielded(service)) or self._whole
+        return cache.find(kind, name, namespace)
 
     def further_clusters(self, service: ServiceName) -> list[str]:
         """Return the names of Envoy's clusters for a service, except for the plain name."""

@@ -28,13 +28,15 @@ from waypost._server.api.xds.consumer import XdsConsumer
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.front import INNER_HOST, Front
 from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
-from waypost._server.api.xds.names import service_of
+from waypost._server.api.xds.names import full_resource, service_of
 from waypost._server.api.xds.report_reader import ReportReader
 from waypost._server.api.xds.report_streams import REPORT_METHODS, ReportBudget, ReportStream
+from waypost._server.api.xds.resources import FilteredResources, ResourceCache
 from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import Response, Source
 from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
 from waypost._server.api.xds.tunnel import TunneledCall, TunnelProtocol
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.features.container import Features
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
@@ -42,6 +44,7 @@ from waypost._server.registry.auth.connections import ClientInfo, ConnectionTrac
 from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES
+from waypost._server.registry.namespaces import NO_AGENT, Namespace, default_namespace
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively, joined, pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
@@ -230,7 +233,7 @@ class XdsServer:
             return lambda context: self._read_reports(context, reader, is_behind_front)
         return None
 
-    def accept_tunnel(self, agent: Principal | None) -> asyncio.Protocol:
+    def accept_tunnel(self, agent: ForwardingAgent) -> asyncio.Protocol:
         """Create the protocol for a connection that an agent has opened on the native port."""
 
         async def handle(method: str, call: TunneledCall) -> None:
@@ -248,7 +251,10 @@ class XdsServer:
                 principal, client_info = admitted
                 ACCOUNT.set(client_info.account)
                 check = self.check_for(principal)
-                stream = ReportStream(kind, self._features, self._report_budget, admitted, check)
+                namespace = self.namespace_of(context, client_info)
+                stream = ReportStream(
+                    kind, self._features, self._report_budget, admitted, check, namespace
+                )
                 with self._report_budget.opened(client_info.account):
                     await stream.run(context)
 
@@ -310,6 +316,13 @@ class XdsServer:
             with share_of(None if principal is None else principal.usage, what, STREAMS_MAX):
                 yield None if self.mode == "open" else principal, client_info
 
+    def namespace_of(self, context: _Context, client_info: ClientInfo) -> Namespace:
+        """Return the default namespace of an admitted stream, unless its client selects one."""
+        call, token = cast("object", context), sent_token(metadata_of(context))
+        agent = call.agent.default if isinstance(call, TunneledCall) else NO_AGENT
+        name = default_namespace(self._node.catalog.identities, client_info.principal, token, agent)
+        return Namespace(name, self._registry.unfiltered.site_names)
+
     def check_for(self, principal: Principal | None) -> Callable[[], None]:
         """Return a function that raises an error once a stream that opens now must end."""
         dismissals = self._dismissals
@@ -354,7 +367,7 @@ class XdsServer:
         client = self._front.client_of(context.peer()) if is_behind_front and self._front else None
         return lambda: self._is_stopping or (client is not None and client.is_cut_off)
 
-    def filtered_for(self, principal: Principal | None) -> Source:
+    def filtered_for(self, principal: Principal | None) -> ResourceCache | FilteredResources:
         """Return the resources that a principal may see."""
         if principal is None:
             return self.streams.cache
@@ -402,6 +415,7 @@ class _StreamHandler:
         self._view: ClientView
         self._size = 0
         self._client = ""
+        self._is_first = True
         self._due = asyncio.Event()
 
     def wake(self) -> None:
@@ -420,7 +434,8 @@ class _StreamHandler:
                 self._principal, self._client_info = admitted
                 ACCOUNT.set(self._client_info.account)
                 self._check = self._server.check_for(self._principal)
-                self._view = ClientView(self._server.filtered_for(self._principal))
+                namespace = self._server.namespace_of(self._context, self._client_info)
+                self._view = ClientView(self._server.filtered_for(self._principal), namespace)
                 self.stream = self._make(self._view)
                 self.consumer = self._server.consumer_of(self.stream, *admitted)
                 streams.begin(self)
@@ -465,12 +480,14 @@ class _StreamHandler:
         stream = self.stream
         if isinstance(stream, SotwStream):
             request, client = decode_sotw(data)
+            self._select(request.namespace)
             if request.version:
                 await self._server.make_fresh(request.version)
             await pause(Priority.INPUT)
             kind, refusal = request.kind, stream.receive(request)
         else:
             delta, client = decode_delta(data)
+            self._select(delta.namespace)
             # The client's cached resources may be newer than this node's data, so catch up with the
             # leader first.
             if delta.initial:
@@ -485,6 +502,12 @@ class _StreamHandler:
             self._server.streams.refusal(refusal, self._client)
         if stream.ignores(kind):
             self._server.streams.warn_ignored(kind, self._client)
+
+    def _select(self, namespace: str) -> None:
+        """Apply the namespace in the first request. Later, it would change the subscriptions."""
+        if namespace and self._is_first:
+            self._view.namespace = Namespace(namespace, self._view.namespace.sites)
+        self._is_first = False
 
     async def _write(self) -> None:
         encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta
@@ -502,13 +525,12 @@ class _StreamHandler:
 
     async def _take(self) -> Response | None:
         """Encode the pending resources in time slices, and return the next response."""
-        cache = self._server.streams.cache
+        cache, namespace = self._server.streams.cache, self._view.namespace
         async for kind, name in cooperatively(self.stream.due()):
-            await cache.prepare(kind, name)
+            await cache.prepare(kind, name, namespace)
         self._check()
-        outdated = [
-            service_of(name) for kind, name in self.stream.due() if cache.is_outdated(kind, name)
-        ]
+        due = ((kind, full_resource(name, namespace)) for kind, name in self.stream.due())
+        outdated = [service_of(name) for kind, name in due if cache.is_outdated(kind, name)]
         response = self.stream.take()
         self.consumer.update(self._client)
         if self.stream.touch(outdated) or self.stream.due():

@@ -37,6 +37,7 @@ class SotwRequest(msgspec.Struct, frozen=True, gc=False):
     The client may have received that response on an earlier stream or from another node.
     """
     error: str | None = None
+    namespace: str = ""
 
 
 class _SotwSubscription(Subscription[Resource]):

@@ -12,8 +12,16 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from waypost._server.api.xds.names import is_canonical, lane_of, name_of, service_of
+from waypost._server.api.xds.names import (
+    full_resource,
+    is_canonical,
+    lane_of,
+    name_of,
+    service_of,
+    short_resource,
+)
 from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, Kind, Resource
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
@@ -66,6 +74,11 @@ def validate_count(count: int) -> None:
 
 class Source(Protocol):
     """The interface through which a stream looks up resources."""
+
+    @property
+    def namespace(self) -> Namespace:
+        """The default namespace of the resource names. The names of services are always full."""
+        ...
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         """Return the resource with this name, or None if the name is invalid."""
@@ -236,7 +249,7 @@ class Subscription(Generic[_Sent]):
 
     def request_receipt(self, service: ServiceName, done: Callable[[], None]) -> Receipt:
         """Recheck a service's resources, and call ``done`` once the client has accepted them."""
-        self.touch([service])
+        self.touch([service], NO_NAMESPACE)  # Only a wildcard subscription needs the namespace.
         return Receipt(self._by_service[service], self._receipts, done)
 
     def check_receipts(self) -> None:
@@ -322,7 +335,7 @@ class Subscription(Generic[_Sent]):
         """Return True if the client subscribes to the name, directly or by wildcard."""
         return name in self.names or (self.lists_all and is_canonical(name))
 
-    def touch(self, services: Collection[ServiceName]) -> bool:
+    def touch(self, services: Collection[ServiceName], namespace: Namespace) -> bool:
         """Mark the resources of the changed services as dirty.
 
         Return True if at least one resource was newly marked.
@@ -334,7 +347,7 @@ class Subscription(Generic[_Sent]):
             for name in self._by_service.get(service, ()):
                 changed[name] = None
             if self.lists_all:
-                changed[name_of(service)] = None
+                changed[short_resource(name_of(service), namespace)] = None
         return len(changed) > before
 
     def touch_all(self, source: Source) -> None:
@@ -364,11 +377,11 @@ class Subscription(Generic[_Sent]):
             self._unnamed_size = 0
             self._list_more()
         if name in self.names and self.names[name] is None:
-            service = self.names[name] = service_of(name)
+            service = self.names[name] = service_of(full_resource(name, source.namespace))
             self._by_service.setdefault(service, {})[name] = None
             self._note_service(service, is_subscribed=True)
         if self.lists_all and ":" not in name and not lane_of(name):
-            self._list_further(source, service_of(name))
+            self._list_further(source, service_of(full_resource(name, source.namespace)))
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)
         return None
@@ -433,7 +446,8 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
     def touch(self, services: Collection[ServiceName]) -> bool:
         """Mark changed services as dirty. Return True if this stream is affected."""
-        touched = [subscription.touch(services) for subscription in self._subscriptions.values()]
+        namespace = self._source.namespace
+        touched = [each.touch(services, namespace) for each in self._subscriptions.values()]
         return any(touched)
 
     def touch_all(self) -> None:

@@ -18,9 +18,9 @@ import msgspec
 
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.api.http_server.errors import ERROR_HEADER
+from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import UNFINISHED
-from waypost._server.registry.auth.principals import Principal
 from waypost._server.transport.relay import QuietStreamProtocol, Stream
 from waypost.errors import Overloaded, TokenExpired, Unavailable, repr_without
 from waypost.model._limits import XDS_REQUEST_BYTES_MAX
@@ -120,7 +120,10 @@ def _lost() -> Unavailable:
 class TunneledCall:
     """The part of ``grpc.aio.ServicerContext`` that the xDS server uses."""
 
-    def __init__(self, tunnel: Tunnel, token: str, agent: ClientInfo) -> None:
+    def __init__(
+        self, tunnel: Tunnel, token: str, agent: ClientInfo, forwarder: ForwardingAgent
+    ) -> None:
+        self.agent = forwarder
         self.address, self.is_exposed = agent.address, agent.is_exposed
         self.client_info = agent
         """The client that unfinished messages count toward, which the server replaces."""
@@ -175,7 +178,7 @@ class TunnelProtocol(QuietStreamProtocol):
         self,
         handle: Callable[[str, TunneledCall], Awaitable[None]],
         tracker: ConnectionTracker,
-        agent: Principal | None,
+        agent: ForwardingAgent,
         tasks: set[asyncio.Task[None]],
     ) -> None:
         """``handle`` serves a method. ``tasks`` contains the handler's task while that runs."""
@@ -200,7 +203,7 @@ class TunnelProtocol(QuietStreamProtocol):
         with contextlib.suppress(Unavailable, Overloaded, TimeoutError, *_MALFORMED):
             agent = self._tracker.enter_by("xds", transport)
             try:
-                agent.count_toward(self._agent)  # The client's token is not known yet.
+                agent.count_toward(self._agent.principal)  # The client's token is not known yet.
                 async with asyncio.timeout(PING_S):
                     kind, size = await tunnel.read_header()
                     if kind != OPEN or size > HANDSHAKE_BYTES_MAX:
@@ -208,7 +211,7 @@ class TunnelProtocol(QuietStreamProtocol):
                     opening = msgspec.msgpack.decode(await tunnel.read_body(size), type=Opening)
             finally:
                 agent.leave()
-            call = TunneledCall(tunnel, opening.token, agent)
+            call = TunneledCall(tunnel, opening.token, agent, self._agent)
             with contextlib.suppress(grpc.aio.AbortError):
                 await self._handle(opening.method, call)
             async with asyncio.timeout(PING_S):

@@ -52,9 +52,11 @@ from waypost._server.registry.auth.principals import (
     PROTOCOL,
     Principal,
     current_account,
+    identity_namespace,
     require_request,
     using_principal,
 )
+from waypost._server.registry.namespaces import NO_AGENT, AgentDefault
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.tenants import in_turns
@@ -88,6 +90,7 @@ class ForwardingAgent(msgspec.Struct, frozen=True):
     address: str
     principal: Principal | None
     """The agent's own principal. Each request is authenticated by its own token."""
+    default: AgentDefault = NO_AGENT
 
     def require_grant(self) -> None:
         """Raise ``Unauthenticated`` or ``Denied`` unless the agent's token is still sufficient."""
@@ -149,7 +152,8 @@ class AgentOperations:
         checks, version = node.catalog.checks, secrets.token_bytes(_VERSION_BYTES)
         if checks.of_node(report.name):
             version = checks.versions.setdefault(report.name, version)
-        return wire.AgentState(self._session_id(report.name), version, self._summarize_changes())
+        session, namespace = self._session_id(report.name), identity_namespace(PRINCIPAL.get())
+        return wire.AgentState(session, version, self._summarize_changes(), namespace)
 
     def _session_id(self, name: NodeName) -> str:
         entry = self._node.catalog.nodes.entries.get(name) or NodeEntry(name)

@@ -9,9 +9,10 @@ from waypost._protocol.traffic import PATIENCE_S
 from waypost._server.features.traffic.addresses import InstanceAddresses, ServiceAddresses
 from waypost._server.features.traffic.reports import Traffic, require_report
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, service_in
 from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost.errors import Denied, Invalid
-from waypost.model import ServiceName, is_lane, validate_service
+from waypost.model import ServiceName, is_lane
 
 _CLIENT_LEFT: Final = 499
 """The status that nginx and Traefik log if the client has closed its connection."""
@@ -23,8 +24,12 @@ class AttemptReports:
     def __init__(self, traffic: Traffic, addresses: InstanceAddresses) -> None:
         self._traffic, self._addresses = traffic, addresses
 
-    async def accept(self, report: AttemptReport) -> ReportReceipt:
+    async def accept(
+        self, report: AttemptReport, namespace: Namespace = NO_NAMESPACE
+    ) -> ReportReceipt:
         """Record the current principal's report, in time slices.
+
+        ``namespace`` is the default namespace of the names in the report.
 
         Raises:
             Invalid: A service name or a status is malformed.
@@ -34,7 +39,7 @@ class AttemptReports:
         by_service: dict[ServiceName, list[tuple[Attempt, str]]] = {}
         async for attempt in cooperatively(report.attempts):
             item = attempt, _status_of(attempt)
-            by_service.setdefault(validate_service(attempt.service), []).append(item)
+            by_service.setdefault(service_in(attempt.service, namespace), []).append(item)
         principal = PRINCIPAL.get()
         tally, unknown, denial = Tally(), dict[ServiceName, list[str]](), None
         async for service, attempts in cooperatively(by_service.items()):

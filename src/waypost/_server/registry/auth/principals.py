@@ -334,6 +334,11 @@ def identity_name(principal: Principal | None) -> str:
     return principal.identity.name if principal and principal.has_token else ""
 
 
+def identity_namespace(principal: Principal | None) -> str:
+    """Return the default namespace of a principal's identity, or "" if it has none."""
+    return "" if principal is None else principal.identity.grants.namespace
+
+
 def current_account() -> str:
     """Return the account that the current request counts toward, or "" if it has no limits."""
     principal = PRINCIPAL.get()

@@ -1,0 +1,198 @@
+"""Every API of a node applies the default namespace of its client's identity."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import dns.asyncquery
+import dns.message
+import dns.rcode
+import grpc.aio
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.support.clients.xds.reports import (
+    ACCESS_LOGS,
+    CALL,
+    LOAD_REPORTS,
+    access_logs,
+    entry,
+    load_report,
+    locality,
+)
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.secured import administer, allow, bearer
+from tests.support.waiting import TIMEOUT_S
+from waypost._protocol.identities import Grants
+from waypost._server.registry.namespaces import Namespace, service_in, short_name
+from waypost.model import validate_service
+
+HOSTS = {"staging": "127.1.0.1", "prod": "127.1.0.2", "": "127.1.0.3"}
+LOOKUPS = (
+    "/api/v1/services/ratings",
+    "/api/v1/services/Ratings?health=any",
+    "/api/v1/traefik?service=ratings",
+    "/v1/health/service/ratings",
+    "/v1/catalog/service/ratings",
+    "/prometheus/sd?service=ratings",
+    "/eureka/apps/RATINGS",
+    "/eureka/apps/RATINGS/a",
+    "/nacos/v1/ns/instance/list?serviceName=ratings",
+)
+LISTS = ("/prometheus/sd", "/eureka/apps", "/eureka/apps/delta", "/eureka/vips/ratings")
+
+
+class Node:
+    """A node with an instance of "ratings" in each namespace, and tokens that may see them all."""
+
+    def __init__(self, server: LocalServer, tokens: dict[str, str]) -> None:
+        self.server, self.tokens = server, tokens
+
+    async def send(self, namespace: str, path: str, method: str = "GET", body: Any = None) -> Any:
+        headers = bearer(self.tokens[namespace]) | {"accept": "application/json"}
+        response = await self.server.client.request(method, path, headers=headers, json=body)
+        assert response.is_success, (path, response.text)
+        return response
+
+    async def environments_in(self, namespace: str, path: str) -> list[str]:
+        text = (await self.send(namespace, path)).text
+        return [name for name, host in HOSTS.items() if host in text]
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Node]:
+    config = secured_config(tmp_path)
+    async with running_server(config, xds_port=0, dns_port=0) as server:
+        tokens = {
+            name: await allow(server, f"in{name}", namespace=name, register=("*",), resolve=("/*",))
+            for name in HOSTS
+        }
+        node = Node(server, tokens)
+        for name, host in HOSTS.items():
+            body = {"host": host, "port": 81, "ttl": 600}
+            await node.send(name, "/api/v1/services/ratings/instances/a", "PUT", body)
+        yield node
+
+
+@given(st.text("aB/.~_-", min_size=1, max_size=8), st.sampled_from(["", "a", "b"]))
+def test_short_name_refers_to_its_service(name: str, default: str) -> None:
+    service, namespace = validate_service(name), Namespace(default, ("b",))
+
+    assert service_in(short_name(service, namespace), namespace) == service
+
+
+@pytest.mark.parametrize("name", ["ratings.west", "west/ratings", "staging/ratings.west"])
+def test_name_with_a_site_stays_in_the_namespace(name: str) -> None:
+    assert service_in(name, Namespace("staging", ("east", "west"))) == "staging/ratings.west"
+
+
+async def test_lookups_and_lists_have_one_environment(node: Node) -> None:
+    for path in (*LOOKUPS, *LOOKUPS):  # The second request is served from a cache.
+        for name in HOSTS:
+            assert await node.environments_in(name, path) == [name], path
+    for path in LISTS:
+        await node.send("", path)
+        for name in ("staging", "prod"):
+            assert await node.environments_in(name, path) == [name], path
+
+
+async def test_shared_responses_have_the_names_of_each_client(node: Node) -> None:
+    for _ in range(2):
+        for name, shown in (("staging", "ratings"), ("prod", "ratings.staging")):
+            found = (await node.send(name, "/v1/health/service/ratings.staging")).json()
+            assert found[0]["Service"]["Service"] == shown
+            found = (await node.send(name, "/eureka/apps/RATINGS.STAGING")).json()
+            assert found["application"]["name"] == shown.upper()
+    listed = (await node.send("prod", "/api/v1/services")).json()["services"]
+    assert [each["service"] for each in listed] == ["prod/ratings"]
+    assert list(
+        (await node.send("prod", "/api/v1/traefik?service=ratings")).json()["http"]["services"]
+    ) == ["ratings"]
+
+
+async def test_registrations_go_to_the_namespace(node: Node) -> None:
+    eureka = {
+        "app": "EUREKA",
+        "instanceId": "a",
+        "hostName": "h",
+        "ipAddr": "127.1.0.1",
+        "dataCenterInfo": {"name": "MyOwn"},
+    }
+    item = {"op": "register", "service": "batch", "id": "a", "host": "127.1.0.1", "port": 1}
+    on_node = {"Node": "m", "Address": "127.1.0.1"}
+    txn = {"Verb": "set", "Node": "m", "Service": {"Service": "txn", "Address": "127.1.0.1"}}
+    for method, path, body in (
+        ("POST", "/eureka/apps/EUREKA", {"instance": eureka}),
+        ("PUT", "/eureka/apps/EUREKA/a", None),
+        ("POST", "/api/v1/batch", {"items": [item]}),
+        ("PUT", "/v1/catalog/register", on_node | {"Service": {"Service": "catalog"}}),
+        ("POST", "/nacos/v1/ns/instance?serviceName=nacos&ip=127.1.0.1&port=1", None),
+    ):
+        await node.send("staging", path, method, body)
+    node.tokens["admin"] = await allow(node.server, "root", namespace="staging", admin=True)
+    await node.send("admin", "/v1/catalog/register", "PUT", on_node)
+    await node.send("admin", "/v1/txn", "PUT", [{"Service": txn}])
+
+    added = {"eureka", "batch", "catalog", "nacos", "txn"}
+    assert {f"staging/{each}" for each in added} < set(node.server.node.catalog.service_names())
+
+
+async def test_token_cannot_leave_its_namespace_by_default(node: Node) -> None:
+    headers = bearer(await allow(node.server, "web", namespace="staging"))
+
+    for path in LOOKUPS[:-1]:
+        other = path.replace("ratings", "ratings.prod").replace("atings?", "atings.prod?")
+        response = await node.server.client.get(
+            other.replace("RATINGS", "RATINGS.PROD"), headers=headers
+        )
+        assert response.status_code == 403, other
+
+
+async def test_opening_the_registry_keeps_the_namespaces(node: Node) -> None:
+    await administer(node.server, "open", anyway=True)
+
+    for path in LOOKUPS[:-1]:
+        assert await node.environments_in("prod", path) == ["prod"], path
+
+
+async def test_console_uses_full_names(node: Node) -> None:
+    await administer(node.server, "open", anyway=True)
+    headers = bearer(node.tokens["prod"]) | {"x-waypost-console": "1"}
+
+    assert HOSTS[""] in (await node.server.client.get(LOOKUPS[0], headers=headers)).text
+
+
+async def test_dns_uses_the_namespace_of_its_identity(node: Node) -> None:
+    host, port = node.server.host_and_port("dns")
+
+    async def look_up(name: str) -> str:
+        query = dns.message.make_query(f"{name}.service.consul", "A")
+        reply = await dns.asyncquery.udp(query, host, port=port, timeout=TIMEOUT_S)
+        return str(reply.answer[0][0]) if reply.answer else dns.rcode.to_text(reply.rcode())
+
+    for name, other in (("staging", "prod"), ("prod", "staging")):
+        grants = Grants(resolve=("*",), namespace=name)
+        await administer(node.server, "allow", "dns", grants, replaces=True)
+        assert await look_up("ratings") == HOSTS[name]
+        assert await look_up(f"ratings.{other}") == "REFUSED"
+
+
+async def test_reports_count_in_the_namespace(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    reported: list[str] = []
+    traffic = node.server.features.traffic
+    monkeypatch.setattr(traffic, "report", lambda _, report: reported.extend(report.calls))
+    attempt = {"service": "ratings", "address": "127.1.0.1:81", "status": 200}
+
+    await node.send("staging", "/api/v1/reports", "POST", {"attempts": [attempt]})
+    async with grpc.aio.insecure_channel(node.server.addresses["xds"]) as channel:
+        for method, message in (
+            (ACCESS_LOGS, access_logs(entry(CALL, cluster="ratings"))),
+            (LOAD_REPORTS, load_report({"ratings:grpc": [locality("", 1)]})),
+        ):
+            metadata = [("x-consul-token", node.tokens["staging"])]
+            stream = channel.stream_stream(method)(iter([message]), metadata=metadata)
+            async for _ in stream:
+                pass
+
+    assert reported == ["staging/ratings"] * 3
