@@ -8,10 +8,11 @@ from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
 from waypost._cli.rollout import CHECK_VARIABLE, NOTIFY_VARIABLE
 from waypost._cli.serve.config import FILE
-from waypost._client.connect import ADDRESS_VARIABLE, TRAFFIC_VARIABLE
+from waypost._client.connect import ADDRESS_VARIABLE, OVERRIDE_VARIABLE, TRAFFIC_VARIABLE
 from waypost._client.core import ZONE_VARIABLE
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE
+from waypost._client.options import REGISTER_VARIABLE
 from waypost._protocol.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
 from waypost.integrations._inbound.server_registration import HOST_VARIABLE
 
@@ -39,6 +40,14 @@ VARIABLES = {
     "WAYPOST_SERVICE": (
         "The registered service, or the program's name",
         "The name of this process in the dependency graph.",
+    ),
+    OVERRIDE_VARIABLE: (
+        "",
+        "Addresses that replace the instances of single services, such as `orders=localhost:9000`.",
+    ),
+    REGISTER_VARIABLE: (
+        "On",
+        "`0`, `false`, `no` or `off` keeps hooks, clients and `waypost register` from registering.",
     ),
     TRAFFIC_VARIABLE: (
         "On",

@@ -16,7 +16,6 @@ from waypost._client.registry import core_of
 from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.static_instances import is_static
 from waypost.errors import NoInstance, Unauthenticated, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, Query, lane_name, resolvable, validate_lane
 
@@ -100,10 +99,11 @@ async def resolve(
     if lane:
         name = await _name_for(registry, name, validate_lane(lane))
     result = await registry.resolve(name, meta=dict(meta), **conditions)
-    server = click.get_current_context().params["server"]
-    if result.source in ("cache", "disk") and not is_static(server):
+    core = core_of(registry)
+    is_static = core.cache.is_static(core.namespace.full_name(name))
+    if result.source in ("cache", "disk") and not is_static:
         # The client also falls back to its cache if the registry rejects the token.
-        if isinstance(error := core_of(registry).channel.unavailable(), Unauthenticated):
+        if isinstance(error := core.channel.unavailable(), Unauthenticated):
             raise error
         warn(f"The registry is unreachable. Showing a cached result from {result.age:.0f} s ago.")
     records = result.records

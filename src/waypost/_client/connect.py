@@ -1,24 +1,31 @@
 """``waypost.connect``, the entry point for both asyncio and blocking clients."""
 
 import asyncio
+import logging
 import os
 from contextlib import suppress
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from waypost._client.blocking import BlockingRegistry
 from waypost._client.core import open_core
 from waypost._client.namespace import chosen_namespace
-from waypost._client.options import CONNECT_TIMEOUT_S, TIMEOUT_S, ConnectOptions
+from waypost._client.options import CONNECT_TIMEOUT_S, REGISTER_VARIABLE, TIMEOUT_S, ConnectOptions
 from waypost._client.registry import Registry
 from waypost._client.service_cache import directory_default
 from waypost._protocol.addresses import ADDRESS_DEFAULT
 from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.static_instances import is_static, parse_static
 from waypost.errors import Invalid
+from waypost.model import qualified
+
+log = logging.getLogger("waypost.client")
 
 ADDRESS_VARIABLE: Final = "WAYPOST"
 TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
+OVERRIDE_VARIABLE: Final = "WAYPOST_OVERRIDE"
 
 
 def connect(
@@ -35,6 +42,9 @@ def connect(
     Use the result in ``async with`` to get a ``Registry``, or in ``with`` to get a
     ``BlockingRegistry``. The client connects in the background. Methods that need the registry wait
     for the connection, and raise ``Unavailable`` if it cannot be established.
+
+    ``$WAYPOST_OVERRIDE``, such as "orders=localhost:9000", replaces the instances of single
+    services. With ``$WAYPOST_REGISTER`` set to "0", the client registers no instance.
 
     Args:
         address: The address or connection string of the registry, such as "host:port",
@@ -82,10 +92,16 @@ def connect_options(
         )
     address = address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
     namespace, source = chosen_namespace(namespace)
+    qualify = partial(qualified, namespace=namespace or "")
+    if overrides := os.environ.get(OVERRIDE_VARIABLE, "").strip():
+        _check_overrides(overrides)
+    registers = is_on(REGISTER_VARIABLE)
     if is_static(address):
         return ConnectOptions(
             addresses=(),
-            static=parse_static(address, namespace or ""),
+            static=parse_static(address, qualify),
+            overrides=overrides,
+            registers=registers,
             reports_traffic=False,
             namespace=namespace,
             namespace_source=source,
@@ -99,18 +115,35 @@ def connect_options(
     else:
         directory = Path(cache_dir).expanduser() if cache_dir else None
     if report_traffic is None:
-        setting = os.environ.get(TRAFFIC_VARIABLE, "").strip().lower()
-        report_traffic = setting not in ("0", "false", "no", "off")
+        report_traffic = is_on(TRAFFIC_VARIABLE)
     return ConnectOptions(
         addresses=registry.addresses,
         registry=registry,
         timeout_s=timeout,
         connect_timeout_s=connect_timeout,
         cache_dir=directory,
+        overrides=overrides,
+        registers=registers,
         reports_traffic=report_traffic,
         namespace=namespace,
         namespace_source=source,
     )
+
+
+def is_on(variable: str) -> bool:
+    """Return True unless an environment variable switches its feature off."""
+    return os.environ.get(variable, "").strip().lower() not in ("0", "false", "no", "off")
+
+
+@lru_cache(maxsize=1)  # A process with several clients logs the list once.
+def _check_overrides(text: str) -> None:
+    """Raise ``Invalid`` for a malformed list, or else warn, because the list is easy to forget."""
+    try:
+        instances = parse_static(text, partial(qualified, namespace=""))
+    except Invalid as error:
+        raise Invalid(f"${OVERRIDE_VARIABLE} is invalid. {error}", field="address") from None
+    pairs = (f"{each.service}={join_host_port(each.host, each.port)}" for each in instances)
+    log.warning("$%s replaces the registry's instances: %s.", OVERRIDE_VARIABLE, ", ".join(pairs))
 
 
 def _import_early(*, has_tls: bool) -> None:

@@ -42,6 +42,7 @@ from waypost._protocol import wire
 from waypost._protocol.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._protocol.commands import Refused, ServiceCommand
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
+from waypost._protocol.static_instances import parse_static
 from waypost.errors import Denied, TimedOut, Unavailable, WaypostError
 from waypost.model import (
     Instance,
@@ -83,12 +84,13 @@ class ClientCore:
         self._services: dict[tuple[object, ...], LiveService] = {}
         name = ",".join(sorted(map(str, options.addresses)))
         self.cache = ServiceCache(options.cache_dir, name)
-        self.cache.preload(options.static or ())
         self.namespace = DefaultNamespace(
             options.namespace, options.namespace_source, options.registry, self.cache.names
         )
         if options.static is not None:
             self.namespace.without_registry()
+        self._static, self._overrides = options.static or (), options.overrides
+        self._load_static()
         self.channel = Channel(options)
         self.requests = RequestSender(self.channel, options.timeout_s)
         self.writes = WriteSender(self.channel)
@@ -101,6 +103,7 @@ class ClientCore:
             self.views,
             client_loop=self._client_loop,
             timeout_s=options.timeout_s,
+            registers=options.registers,
         )
         self.traffic: TrafficReporter | None = None
         if options.reports_traffic:
@@ -116,6 +119,12 @@ class ClientCore:
         """Callbacks that run on the client loop after each search for unused services."""
         self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
         self.channel.open(self)
+
+    def _load_static(self) -> None:
+        """Give the cache the static instances, under their full names as far as they are known."""
+        overrides = parse_static(self._overrides, self.namespace.qualify)
+        names = {instance.service for instance in overrides}
+        self.cache.preload([*overrides, *(i for i in self._static if i.service not in names)])
 
     @property
     def is_closing(self) -> bool:
@@ -377,6 +386,7 @@ class ClientCore:
         self.namespace.connected(connection.registry, connection.welcome)
         if not was_final:
             self.session.desired_state.qualify_again(self.namespace.qualify)
+            self._load_static()
             self.views.qualify_again()
             if self.traffic is not None and assumed != self.namespace.name:
                 self.traffic.discard()

@@ -40,7 +40,9 @@ from waypost.errors import (
 )
 from waypost.model import Health, Instance, Revision, ServiceName, SessionId, validate_instance
 
-RegistrationState = Literal["pending", "registered", "leaving", "left", "superseded", "refused"]
+RegistrationState = Literal[
+    "pending", "registered", "leaving", "left", "superseded", "refused", "disabled"
+]
 """The state of a registration. See ``Registration.state``."""
 _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
 """The error codes that indicate that an instance has already been removed or replaced."""
@@ -253,7 +255,8 @@ class DesiredState:
         for desired in self._instances.values():
             if len(taken) == count:
                 break
-            if desired.version > desired.acknowledged and desired.under_way is None:
+            is_due = desired.version > desired.acknowledged and desired.under_way is None
+            if is_due and desired.state != "disabled":
                 desired.under_way = Due(desired, desired.version, _command(desired))
                 desired.has_been_sent = True
                 taken.append(desired.under_way)

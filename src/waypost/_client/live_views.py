@@ -103,6 +103,8 @@ class LiveView:
         self.short_name = ""
         """The name in the program, while the first connection may still change ``service``."""
         self.view = View()
+        self.is_static = False
+        """Whether the view has static instances, and needs no watch."""
         self.rule: RoutingRule | None = None
         """The service's routing rule. It changes together with the instances in ``view``."""
         self._next_rule: RoutingRule | None = None
@@ -256,6 +258,7 @@ class LiveView:
         recalled = self._views.cache.recall(self.service) if self.service else None
         if recalled is not None and not self.is_known:
             known, source = recalled
+            self.is_static = self._views.cache.is_static(self.service)
             records = known.records
             if self._missing is not None and not (records := self._missing.still_valid(records)):
                 return
@@ -267,6 +270,7 @@ class LiveView:
     def rename(self, service: ServiceName) -> None:
         """Follow another service, and drop the cached instances. The watch must not have begun."""
         self.service = self.last_resort.service = service
+        self.is_static = False
         if self.is_known:
             removals = self.view.retain([])
             self.view.cluster, self.view.source, self._cached_revision = "", None, 0
@@ -279,7 +283,13 @@ class LiveView:
 
     def begin(self) -> None:
         """Start the watch on the current connection, unless it is already active."""
-        connection = self._views.connection
+        if self._views.cache.is_static(self.service):
+            # A call names its target, so the first one waits for the namespace like any other.
+            if not self.is_static and self._views.namespace.is_final:
+                self.rename(self.service)
+                self._recall()
+            return
+        self.is_static, connection = False, self._views.connection
         if connection is None or self.watch_id or self.error is not None or self._is_forgotten:
             return
         node = self._views.node

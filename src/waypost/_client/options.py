@@ -10,6 +10,8 @@ from waypost._protocol.addresses import Address
 from waypost._protocol.connection_string import ConnectionString
 from waypost.model import Instance
 
+REGISTER_VARIABLE: Final = "WAYPOST_REGISTER"
+NOT_REGISTERED: Final = f"is not registered, because ${REGISTER_VARIABLE} is off."
 TIMEOUT_S: Final = 5.0
 """The default request timeout, which leaves time for a failover or a leader election."""
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -33,8 +35,17 @@ class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The directory for cached instances, or None to cache them in memory only."""
     static: tuple[Instance, ...] | None = None
     """A fixed list of instances, for a client that runs without a registry."""
+    overrides: str = ""
+    """A static list whose services the client does not look up."""
+    registers: bool = True
+    """Whether the client sends its own instances to the registry."""
     reports_traffic: bool = True
     """Whether the client reports the counts and latencies of its calls."""
     namespace: str | None = ""
     """The default namespace, "" for none, or None to use the namespace of the identity."""
     namespace_source: NamespaceSource = "argument"
+
+    @property
+    def needs_registration(self) -> bool:
+        """Whether a server hook registers its instance."""
+        return self.registers and self.static is None

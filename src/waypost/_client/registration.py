@@ -69,7 +69,8 @@ class Registration:
 
         The state is "pending" until the registry acknowledges the instance, then "registered", and
         "leaving" during deregistration. The final states are "left", "superseded" (another process
-        registered the same id) and "refused" (the registry rejected the instance).
+        registered the same id) and "refused" (the registry rejected the instance). With
+        ``$WAYPOST_REGISTER`` set to "0", the state is "disabled" until the registration ends.
         """
         return self._desired.state
 
@@ -170,6 +171,8 @@ class Registration:
         """
         await self._session.settle(self._desired)
         self._session.desired_state.assume(self._desired, "draining", WHY_DRAINING)
+        if not self._session.registers:
+            return wire.Drained(0, 0, 0, ())
         instance = self.instance
         drained = await self._session.drain(
             instance.service, instance.id, deadline, instance.incarnation
@@ -383,7 +386,7 @@ class RegistrationRequest:
     @on_client_loop
     async def _start(self) -> Registration:
         session = self._session
-        is_reached = await self._is_reached()
+        is_reached = session.registers and await self._is_reached()
         desired = self._desired = session.begin(
             self._completed(),
             ttl_ms=self._ttl_ms,

@@ -8,6 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, get_args
 from weakref import WeakValueDictionary
 
@@ -789,6 +790,16 @@ class Registry:
                 return await self._channel.connected_promptly()
             return await self._channel.connected(patient=cached() is None)
 
+        if self._cache.has_static and not self._namespace.is_final:
+            # The default namespace decides which service an override stands for.
+            with suppress(Unavailable, TimeoutError):
+                async with asyncio.timeout(self._timeout_s):
+                    await self._channel.connected(patient=False)
+        if self._cache.is_static(full_name()) and consistency == "default":
+            self._requests.check_open()
+            static = self._recall(full_name(), Query(health))
+            assert static is not None
+            return msgspec.structs.replace(static, age=0.0)
         try:
             async with self._channel.unless_silent(has_instances):
                 body = await self._requests.send(wire.RESOLVE, request, connect=connect)

@@ -213,7 +213,7 @@ class LiveService:
         self._open_marked = open_marked
         self.lanes: tuple[str, ...] = ()
         """The lanes in which the service has instances."""
-        self.traffic = traffic
+        self.traffic = self._reporter = traffic
         self._timeout_s = timeout_s
         self._pauses = pauses
         self._has_caught_up = False
@@ -509,7 +509,10 @@ class LiveService:
     def refresh(self) -> None:
         """Update the records and the pool from the view."""
         registered = self.live_view.view.records.values()
-        records = tuple(select(registered, self._query))
+        is_static = self.live_view.is_static
+        # A static instance has no tags or version, and stands in for all instances.
+        records = tuple(registered if is_static else select(registered, self._query))
+        self.traffic = None if is_static else self._reporter
         rule = self.live_view.rule
         candidates = self.live_view.last_resort.records_for(self, self._query, records, rule)
         is_local = not any(record.site for record in records)  # Other sites get no reports.

@@ -231,6 +231,7 @@ class ServiceCache:
         self._registry = registry
         self.names = RememberedNames(directory and self._path("").with_suffix(".names"))
         self._remembered: dict[ServiceName, CachedService] = {}
+        self._static: dict[ServiceName, CachedService] = {}
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._writing: asyncio.Future[None] | None = None
@@ -270,16 +271,28 @@ class ServiceCache:
         return service in self._remembered
 
     def preload(self, instances: Iterable[Instance]) -> None:
-        """Add static instances to the in-memory cache as healthy."""
+        """Replace the static instances, which are healthy, and are never written to disk."""
+        static: dict[ServiceName, CachedService] = {}
         for instance in instances:
             empty = self.known(instance.service, "", time.time_ns() // 1_000_000, [])
-            known = self._remembered.setdefault(instance.service, empty)
+            known = msgspec.structs.replace(empty, is_rule_known=True)
+            known = static.setdefault(instance.service, known)
             known.records.append(Record(instance, "passing", 0, "", False, "", 0))
+        self._static = static
+
+    @property
+    def has_static(self) -> bool:
+        """Whether any service has static instances."""
+        return bool(self._static)
+
+    def is_static(self, service: ServiceName) -> bool:
+        """Return True if a service has static instances, so that the registry's do not matter."""
+        return service in self._static
 
     def recall(self, service: ServiceName) -> tuple[CachedService, Source] | None:
         """Return the cached entry of a service and its source, or None if there is no entry."""
-        if service in self._remembered:
-            return self._remembered[service], "cache"
+        if known := self._static.get(service) or self._remembered.get(service):
+            return known, "cache"
         known = self._read(service)
         return None if known is None else (known, "disk")
 

@@ -25,6 +25,7 @@ from waypost._client.desired_state import (
     error_of,
 )
 from waypost._client.live_views import LiveViews
+from waypost._client.options import NOT_REGISTERED
 from waypost._client.own_host import default_host, warn_about_loopback
 from waypost._client.request_sender import RequestSender
 from waypost._client.thread import ClientLoop
@@ -68,7 +69,9 @@ class ClientSession:
         *,
         client_loop: ClientLoop,
         timeout_s: float,
+        registers: bool = True,
     ) -> None:
+        self.registers = registers
         self.client_loop = client_loop
         self.channel = channel
         self.namespace = views.namespace
@@ -119,7 +122,10 @@ class ClientSession:
         self._requests.check_open()
         desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
         self.desired_state.add(desired)
-        if ttl_ms:
+        if not self.registers:
+            desired.state = "disabled"
+            log.warning("%s %s", instance.service, NOT_REGISTERED)
+        elif ttl_ms:
             self._shorten_lease(ttl_ms, min(grace_ms, ttl_ms))
         self.push()
         return desired
@@ -130,6 +136,8 @@ class ClientSession:
         When this method returns, the client's local views also reflect that state. An error is
         raised if the registry rejects the change or does not respond in time.
         """
+        if not self.registers:
+            return
         version = desired.version
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         self.push()
@@ -218,7 +226,7 @@ class ClientSession:
 
     def verify(self, desired: DesiredInstance) -> asyncio.Task[bool] | None:
         """Start a task that warns and returns True if the registry cannot reach the instance."""
-        if desired.instance.port == PLACEHOLDER_PORT:
+        if desired.instance.port == PLACEHOLDER_PORT or not self.registers:
             return None
         task = self._loop.create_task(self._verify(desired))
         self._verifying.add(task)

@@ -2,14 +2,16 @@
 
 An example is ``static:orders=127.0.0.1:8001,127.0.0.1:8002,billing=127.0.0.1:8003``. A client with
 such an address never connects to a registry. It serves the listed instances from its cache.
+``$WAYPOST_OVERRIDE`` has the same syntax, and leaves the other services to the registry.
 """
 
 import re
+from collections.abc import Callable
 from typing import Final
 
 from waypost._protocol.addresses import parse_addresses
 from waypost.errors import Invalid
-from waypost.model import Instance, qualified, validate_instance
+from waypost.model import Instance, validate_instance
 
 STATIC: Final = "static:"
 _ITEM: Final = re.compile(r"(?:([^=]+)=)?([^=/]+:\d+)")
@@ -23,8 +25,11 @@ def is_static(text: str) -> bool:
     return text == STATIC or (text.startswith(STATIC) and "=" in text)
 
 
-def parse_static(text: str, namespace: str = "") -> tuple[Instance, ...]:
-    """Parse a static list. An address without a service name belongs to the preceding service."""
+def parse_static(text: str, qualify: Callable[[str], str]) -> tuple[Instance, ...]:
+    """Parse a static list, with or without its prefix. ``qualify`` returns a service's full name.
+
+    An address without a service name belongs to the preceding service.
+    """
     if "@" in text or "#" in text:
         raise Invalid(
             "The address mixes a 'static:' list with a connection string. Use only one of them.",
@@ -41,7 +46,7 @@ def parse_static(text: str, namespace: str = "") -> tuple[Instance, ...]:
                 field="address",
             )
         (address,) = parse_addresses(found[2])
-        name = qualified(service, namespace)
+        name = qualify(service)
         instance = Instance(name, f"static-{len(instances) + 1}", address.host, address.port)
         instances.append(validate_instance(instance))
     return tuple(instances)

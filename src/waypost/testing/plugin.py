@@ -39,6 +39,8 @@ def waypost_registry(
         pytest.fail(problem, pytrace=False)
     with registry() as temporary:
         monkeypatch.setenv("WAYPOST", temporary.address)
+        for local_setting in "WAYPOST_OVERRIDE", "WAYPOST_REGISTER":
+            monkeypatch.delenv(local_setting, raising=False)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("waypost-cache")))
         # Discard shared registry clients, which may still be connected to an earlier test's
         # registry.

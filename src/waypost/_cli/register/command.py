@@ -41,8 +41,10 @@ from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client import signals
 from waypost._client.check import complete_checks
+from waypost._client.connect import is_on
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
+from waypost._client.options import NOT_REGISTERED, REGISTER_VARIABLE
 from waypost._client.registration import note_crash
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
@@ -400,6 +402,11 @@ class _Provider:
 
     async def _live(self, registry: waypost.Registry) -> int:
         """Register the instance and wait until the registration ends."""
+        if not is_on(REGISTER_VARIABLE):
+            warn(f"{self._name} {NOT_REGISTERED}")
+            if self._details["ttl"]:
+                await asyncio.Event().wait()
+            return exits.OK
         if self._program is not None:
             await self._wait_for_port()
         await self._load.wait_until_loaded()

@@ -31,7 +31,7 @@ from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.lanes import name_in_lane
 from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.namespace import DefaultNamespace
-from waypost._client.options import ConnectOptions
+from waypost._client.options import NOT_REGISTERED, ConnectOptions
 from waypost._client.os_threads import Flag, refuse_eventlet, run_in_thread, start_thread
 from waypost._client.registration import (
     Registration,
@@ -203,6 +203,9 @@ class ServerRegistration:
             """Keep the server registered. Return True if the process may start another one."""
             self._hooked.note_start()
             self._hooked.socket = found
+            if not options.registers:
+                log.warning("%s %s", self.name, NOT_REGISTERED)
+                return False
             if options.static is not None:
                 log.warning(
                     "%s is not registered, because the registry's address is a static list. To "
@@ -220,7 +223,7 @@ class ServerRegistration:
 
         required.discard(self._readiness)  # It may belong to the process that forked this one.
         self._readiness = Readiness()
-        if options.static is None:
+        if options.needs_registration:
             required.add(self._readiness)
         self._stopping, self._registration = Flag(), None
         self._is_searching, self._why_critical = True, ""
@@ -252,7 +255,7 @@ class ServerRegistration:
 
         This is used by workers whose instance is registered by another process.
         """
-        if (options := self._options()) is not None and options.static is None:
+        if (options := self._options()) is not None and options.needs_registration:
             self._start_reports(Registry(open_core(options)))
 
     def _options(self) -> ConnectOptions | None:
