@@ -21,7 +21,7 @@ VIEWS = (
     "history",
     "dependencies",
     "cluster",
-    "cluster?tab=consensus",
+    "consensus",
     "balancing?service=orders",
     "keys",
     "access",

@@ -15,6 +15,7 @@ from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import (
     LIMIT_MAX,
+    InstanceEvent,
     PastChange,
     PastChanges,
     PastService,
@@ -58,6 +59,7 @@ async def history(
 
     Each change is listed with its time, reason and actor, oldest first. The registry retains the
     last 100,000 changes. When the output is piped, each change is printed as a line of JSON.
+    The changes in a lane are shown only if NAME is SERVICE~LANE.
 
     The names of actors, and of the witnesses of a rollout's decisions, are shown only to viewers
     and to identities that may operate the service.
@@ -101,13 +103,10 @@ def rows_of(
             continue
         now = change.instance
         before, last[now.service, now.id] = last.get((now.service, now.id), now), now
-        what = output.styled("suspect", "red") if now.suspect else output.status_text(now.health)
         whys = [now.why] if now.why else []
-        if change.kind == "down":
-            what = output.styled("removed", "red")
-        elif change.kind == "up":
+        if change.kind == "up":
             whys.insert(0, f"registered at {join_host_port(now.host, now.port)}")
-        else:
+        elif change.kind == "changed":
             whys += [
                 f"{field} {getattr(now, field)}"
                 for field in _COMPARED
@@ -116,8 +115,21 @@ def rows_of(
         if not whys and before.health != now.health:
             whys.append(f"was {before.health}")
         of = f"{now.service} {now.id}" if with_service else now.id
+        what = _event_text(change.event)
         rows.append([output.time_text(change.time_ms), of, what, "; ".join(whys), who])
     return rows
+
+
+def _event_text(event: InstanceEvent) -> "Text":
+    match event:
+        case "removed":
+            return output.styled(event, "")
+        case "suspect":
+            return output.styled(event, "yellow")
+        case "lost":
+            return output.styled(event, "red")
+        case _:
+            return output.status_text(event)
 
 
 def _split_cells(change: PastSplit) -> "tuple[Text, str]":

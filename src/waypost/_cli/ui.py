@@ -107,7 +107,8 @@ class RegistryHttp:
         The token is included only over TLS or loopback.
         """
         host, port, tls = self._node
-        headers = {"Connection": "close"}
+        # The second header tells the node that names are complete, whatever the token's namespace.
+        headers = {"Connection": "close", "X-Waypost-Console": "1"}
         if self._token and (tls is not None or is_loopback(host)):
             headers["Authorization"] = f"Bearer {self._token}"
         connection = http.client.HTTPConnection(host, port, timeout=_TIMEOUT_S)

@@ -10,10 +10,12 @@ from waypost._protocol.problems import NodeProblem
 from waypost._protocol.routing import RoutingRule, Split, SplitEvent
 from waypost._protocol.traffic import ERROR_RATE_HIGH, OVERDUE_S, TrafficSource
 from waypost._protocol.wire import NodeStatus
-from waypost.model import ChangeKind, InstanceId, Record, Revision
+from waypost.model import ChangeKind, Health, InstanceId, Record, Revision
 
 LIMIT_MAX: Final = 1_000
 """The maximum number of changes in one history response. The limit keeps responses small."""
+
+InstanceEvent = Literal[Health, "suspect", "removed", "lost"]
 
 
 class PastChange(msgspec.Struct, frozen=True):
@@ -40,6 +42,12 @@ class PastChange(msgspec.Struct, frozen=True):
     """The address of the client that made the change."""
     instance: InstanceView
     """The state of the instance after the change. ``instance.why`` is the reason for the change."""
+    event: InstanceEvent
+    """The instance's health after the change, or one of the following.
+
+    ``suspect``: the registry has lost contact with the instance. ``removed``: the instance has
+    stopped as planned, or an operator has removed it. ``lost``: the instance has failed.
+    """
 
 
 class PastSplit(msgspec.Struct, frozen=True):
@@ -333,6 +341,11 @@ class Overview(msgspec.Struct, frozen=True):
     """False if the node runs with ``--no-traffic``."""
     without_reports: int = 0
     """The number of matching services about whose calls nothing is known."""
+    namespaces: list[str] = []
+    """The first 1,000 namespaces of all services, whether they match or not.
+
+    The list includes ``/`` if a service has no namespace. It is empty if the limit is 0.
+    """
 
 
 class BackupSchedule(msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ import httpx2
 
 from tests.support.browser import VIEWS, chromium, faults_of
 from tests.support.process_cluster import ClusterProcesses
+from tests.support.processes import WAYPOST, run_process
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.console.shop import SHOP, Service, Shop, shop_of
 from waypost import Registration
@@ -25,6 +26,18 @@ SCREENS = {"desktop": (1400, 900, "dark"), "phone": (390, 800, "light")}
 DOCS_VIEWS = ("service?service=orders", "overview", "dependencies", "cluster")
 """The service comes first, because its picture has to show the rollout before it completes."""
 DOCS_SIZE = {"width": 1400, "height": 680}
+
+
+async def declare(cluster: ClusterProcesses, http: httpx2.AsyncClient) -> None:
+    """Declare a service, and register an instance in one of its lanes."""
+    with tempfile.TemporaryDirectory() as directory:
+        config = Path(directory, "waypost.toml")
+        config.write_text("[services.orders]\nmin_instances = 4\nlanes = true\n")
+        options = "--source", "shop", "--server", cluster.nodes["a"].address
+        result = await asyncio.to_thread(run_process, [*WAYPOST, "apply", str(config), *options])
+        assert result.code == 0, result
+    body = {"host": "127.0.0.1", "port": 8000, "ttl": 0}
+    (await http.put("services/orders~fix-42/instances/laptop", json=body)).raise_for_status()
 
 
 async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
@@ -93,6 +106,7 @@ async def run(cluster: ClusterProcesses, options: argparse.Namespace) -> None:
         await cluster.leader()
         shop = Shop(cluster.addresses, stack)
         await shop.open(shop_of(options.services))
+        await declare(cluster, http)
         await deploy(shop, http, options.seconds)
         if options.docs:
             await asyncio.to_thread(photograph_for_docs, url, options.folder)

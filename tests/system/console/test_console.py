@@ -53,7 +53,8 @@ def test_views_fit_all_screens_and_explain_an_election() -> None:
                 page.get_by_role("button", name=name).click()
 
         main = page.locator("main")
-        page.goto(f"{url}#/balancing?service=orders")
+        page.goto(f"{url}#/service?service=orders")
+        page.get_by_role("link", name="How a call chooses an instance").click()
         expect(main).to_contain_text("web called orders and chose orders-")
         page.goto(f"{url}#/dependencies")
         expect(page.locator(".graph .edge")).to_have_count(5)
@@ -61,7 +62,8 @@ def test_views_fit_all_screens_and_explain_an_election() -> None:
         page.locator(".graph a", has_text="billing").click()
         expect(page.locator(".graph .edge")).to_have_count(1)
         expect(page.locator(".graph .route")).to_contain_text(re.compile(r"[\d.]+/s"))
-        page.goto(f"{url}#/cluster?tab=consensus")
+        page.goto(f"{url}#/cluster")
+        page.get_by_role("link", name="How elections and writes work").click()
         expect(main).to_contain_text("Committed after")
         page.get_by_role("button", name="Kill the leader").click()
         expect(main).to_contain_text(

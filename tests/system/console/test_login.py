@@ -1,6 +1,7 @@
 """Tests for the console's login in a real browser, on a secured cluster of three nodes."""
 
 import json
+import re
 import secrets
 import threading
 from collections.abc import Iterator
@@ -168,7 +169,7 @@ def test_viewer_sees_every_view_behind_a_proxy(cluster: Secured, page: Page) -> 
         page.reload()  # Otherwise, the previous view could satisfy the expectation.
         expect(page.locator("main h1")).to_be_visible()
     assert refused == []
-    expect(page.locator("header nav")).to_contain_text("Load balancingTokens and audit")  # No keys.
+    expect(page.locator("header nav")).to_contain_text("ClusterTokens and audit")  # No keys.
 
 
 def test_page_on_another_port_cannot_use_the_session(cluster: Secured, page: Page) -> None:
@@ -216,20 +217,74 @@ def test_plain_http_page_has_no_form_and_links_to_https(cluster: Secured, page: 
 def test_ui_command_works_in_several_tabs_of_one_browser(
     cluster: Secured, browser: Browser, page: Page
 ) -> None:
+    token = cluster.allow("anne", "--admin", "--namespace", "qa")
     with ThreadPoolExecutor(1) as thread:  # Playwright runs an event loop in this thread.
-        registry = thread.submit(RegistryHttp, cluster.admin).result()
+        registry = thread.submit(RegistryHttp, token).result()
     with PageServer(0, registry) as proxy:
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
-        for url in (proxy.link, proxy.link, f"http://{proxy.host}/{INSTANCE}"):
+        # The instance has no namespace, so the token's default must not apply to its name.
+        instance = f"http://{proxy.host}/{INSTANCE}", "127.0.0.2:1"
+        for url, text in ((proxy.link, "Services"), (proxy.link, "Services"), instance):
             tab = page.context.new_page()
             tab.goto(url)
-            expect(tab.locator("main")).to_contain_text("orders")
+            expect(tab.locator("main")).to_contain_text(text)
             expect(tab.locator("header")).to_contain_text("ann")
             tab.close()
         with browser.new_page() as other_browser_tab:
             other_browser_tab.goto(proxy.link)
             expect(other_browser_tab.locator("main")).to_contain_text("Run 'waypost ui' again")
         proxy.shutdown()
+
+
+def test_namespaces_lanes_and_declared_services(
+    cluster: Secured, page: Page, tmp_path: Path
+) -> None:
+    config, url = tmp_path / "waypost.toml", cluster.url("a")
+    config.write_text(
+        "[namespaces.staging]\nlanes = true\n"
+        '[services."staging/ratings"]\nmin_instances = 2\n'
+        "rollout = { steps = [10, 100], automatic = true }\n"
+        '[services."staging/mail"]\n[services."prod/ratings"]\n'
+    )
+    cluster.run("apply", str(config), "--source", "shop-repo")
+    for path, health in (
+        ("ratings/instances/r-1", "passing"),
+        ("ratings~fix/instances/l-1", "critical"),
+    ):
+        httpx2.put(
+            f"{url}api/v1/services/staging/{path}",
+            json={"host": "127.0.0.2", "port": 1, "ttl": 0, "health": health},
+            headers=cluster.bearer,
+            verify=False,
+            timeout=TIMEOUT_S,
+        ).raise_for_status()
+    log_in(page, url, cluster.allow("dev", "--namespace", "staging", "--viewer"))
+    main, rows = page.locator("main"), page.locator(".services tbody tr")
+    menu = page.get_by_label("Namespace")
+
+    expect(rows).to_have_text(
+        [re.compile("staging/mail.*down"), re.compile("staging/ratings 1 lane.*degraded")]
+    )
+    expect(main).not_to_contain_text("l-1")
+    assert faults_of(page) == []
+    page.locator(".services").get_by_role("link", name="staging/ratings").click()
+    expect(page.locator(".declaration")).to_contain_text(re.compile("shop-repo.*2.*automatic.*10%"))
+    expect(main).to_contain_text("Below its minimum of 2")
+    expect(page.locator(".lanes")).to_contain_text(re.compile("waypost-lane=fix.*l-1 critical"))
+    expect(main.locator(".critical")).to_have_count(0)
+    assert faults_of(page) == []
+
+    menu.select_option("prod")
+    expect(rows).to_have_text([re.compile("prod/ratings.*down")])
+    page.get_by_role("link", name="History").click()
+    page.reload()
+    expect(main).to_contain_text("No changes")
+    menu.select_option("No namespace")
+    page.get_by_role("link", name="orders", exact=True).first.click()
+    expect(page.locator(".instances")).to_contain_text("orders-1")
+    page.go_back()
+    page.go_back()
+    expect(menu).to_have_value("prod")
 
 
 def test_session_survives_restart_and_login_needs_no_quorum(cluster: Secured, page: Page) -> None:

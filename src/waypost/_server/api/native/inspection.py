@@ -58,7 +58,9 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             return msgspec.json.encode(await diagnostics.details(validate_service(request.service)))
         case "overview":
             return msgspec.json.encode(
-                await diagnostics.overview(features.registry.status(), request.limit)
+                await diagnostics.overview(
+                    features.registry.status(), request.limit, namespace=request.namespace
+                )
             )
 
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, get_args
 import msgspec
 
 from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, PutKey
-from waypost._protocol.diagnostics import Failure
+from waypost._protocol.diagnostics import Failure, ServiceDetails
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.overrides import REASON_CHARS_MAX
@@ -32,7 +32,7 @@ from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.runtime.chunking import cooperatively, json_array, select_in_slices
 from waypost.errors import Invalid, Rejected
-from waypost.model import Query, Revision
+from waypost.model import Query, Revision, lane_name
 from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
@@ -44,6 +44,8 @@ VALUE_BYTES_SHOWN: Final = 16_384
 
 With this limit, a full listing contains at most about 3 MiB of values.
 """
+LANE_INSTANCES_MAX: Final = 5
+"""The number of instances that are listed for each lane. A lane usually has one."""
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 _HEADERS: Final = {
     "content-security-policy": "default-src 'none'; connect-src 'self'; img-src data:; "
@@ -57,6 +59,16 @@ _LIBRARY_HEADERS: Final = _HEADERS | {
 }
 
 
+class LaneView(msgspec.Struct, frozen=True):
+    """A lane of a service."""
+
+    lane: str
+    count: int
+    """The number of instances in the lane."""
+    instances: list[InstanceView]
+    """The first five instances. To get all of them, request the service ``SERVICE~LANE``."""
+
+
 class PastInstances(msgspec.Struct, frozen=True):
     """The instances that a service had at a past time."""
 
@@ -66,6 +78,10 @@ class PastInstances(msgspec.Struct, frozen=True):
     """The ids of the instances for which only a later state is known."""
     failures: list[Failure]
     """The reasons why instances are unhealthy. The list is empty for a past time."""
+    lanes: list[LaneView]
+    """The service's lanes. The list is empty for a past time."""
+    details: ServiceDetails
+    """The service's current state and declaration, even for a past time."""
 
 
 class WeightBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -191,6 +207,7 @@ async def overview(call: Call) -> Response:
             None if query == Query("any") else query,
             call.query.number("offset"),
             order,
+            _namespace(call),
         )
     )
 
@@ -204,6 +221,7 @@ async def history(call: Call) -> Response:
         _time_parameter(call, "since", 0),
         query.number("before"),
         query.number("limit", 20),
+        namespace=_namespace(call),
     )
     return json_response(await call.features.diagnostics.history(request))
 
@@ -214,14 +232,29 @@ async def service_at(call: Call) -> Response:
     rows = await select_in_slices(map(pack, past.records), query, past.rule)
     views = (msgspec.json.encode(instance_view(unpack(row))) for row in rows)
     failures: list[Failure] = []
+    lanes: list[LaneView] = []
     if at_ms == NOW_MS:
+        lanes = await _lanes_of(call)
         failures = [each async for each in failures_of(call.reads.catalog, call.service)]
-    middle = b'],"uncertain":%b,"failures":[' % msgspec.json.encode(past.uncertain)
+    middle = b'],"uncertain":%b,"details":%b,"lanes":[' % (
+        msgspec.json.encode(past.uncertain),
+        msgspec.json.encode(await call.features.diagnostics.details(call.service)),
+    )
     chunks = [
         *await json_array(views, b'{"instances":[', middle),
+        *await json_array(map(msgspec.json.encode, lanes), b"", b'],"failures":['),
         *await json_array(map(msgspec.json.encode, failures), b"", b"]}"),
     ]
     return response_of(chunks, b"application/json", [])
+
+
+async def _lanes_of(call: Call) -> list[LaneView]:
+    catalog, lanes = call.reads.catalog, list[LaneView]()
+    async for lane in cooperatively(catalog.lanes(call.service)):
+        if records := catalog.service(lane_name(call.service, lane)):
+            first = islice(records.values(), LANE_INSTANCES_MAX)
+            lanes.append(LaneView(lane, len(records), list(map(instance_view, first))))
+    return lanes
 
 
 async def releases(call: Call) -> Response:
@@ -231,6 +264,10 @@ async def releases(call: Call) -> Response:
 def _time_parameter(call: Call, name: str, default_ms: int) -> int:
     text = call.query.one(name)
     return parse_time(name, text, datetime.now(UTC)) if text else default_ms
+
+
+def _namespace(call: Call) -> str:
+    return call.query.one("namespace").lower()
 
 
 def _limit(call: Call) -> int:
@@ -247,11 +284,11 @@ async def consensus(call: Call) -> Response:
 
 
 async def graph(call: Call) -> Response:
-    return json_response(await call.features.diagnostics.graph())
+    return json_response(await call.features.diagnostics.graph(_namespace(call)))
 
 
 async def traffic(call: Call) -> Response:
-    return json_response(await call.features.diagnostics.traffic())
+    return json_response(await call.features.diagnostics.traffic(_namespace(call)))
 
 
 async def service_traffic(call: Call) -> Response:

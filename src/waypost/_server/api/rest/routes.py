@@ -75,6 +75,9 @@ _HEALTH: Final = Parameter(
 )
 _SITE: Final = Parameter("site", "Only include results from this site, which may be a remote site.")
 _LIMIT: Final = Parameter("limit", "The approximate maximum number of results.", _REVISION)
+_IN_NAMESPACE: Final = Parameter(
+    "namespace", "Only include the services of this namespace, or with `/` those that have none."
+)
 _OFFSET: Final = Parameter("offset", "The number of results to skip.", _REVISION)
 _CHECK_DETAILS: Final = (
     "Without `register` or `operate`, the fields that may contain passwords are empty."
@@ -146,6 +149,7 @@ _CONSOLE_OPERATIONS: Final = (
         Access.FILTERED,
         Overview,
         Parameter("name", "Only include services whose name contains this text."),
+        _IN_NAMESPACE,
         Parameter(
             "order",
             "The order of the services.",
@@ -162,8 +166,9 @@ _CONSOLE_OPERATIONS: Final = (
         "List the changes to instances and splits, newest first",
         Access.FILTERED,
         PastChanges,
-        Parameter("service", "Only include changes to this service."),
+        Parameter("service", "Only include changes to this service, or to `SERVICE~LANE`."),
         Parameter("id", "Only include changes to this instance."),
+        _IN_NAMESPACE,
         Parameter("since", _TIME_FORMAT),
         Parameter("before", "Only include changes before this revision.", _REVISION),
         _LIMIT,
@@ -203,7 +208,12 @@ _CONSOLE_OPERATIONS: Final = (
         ConsensusReport,
     ),
     _read(
-        "/api/v1/graph", console.graph, "Get the service dependency graph", Access.FILTERED, Graph
+        "/api/v1/graph",
+        console.graph,
+        "Get the service dependency graph",
+        Access.FILTERED,
+        Graph,
+        _IN_NAMESPACE,
     ),
     _read(
         "/api/v1/traffic",
@@ -211,6 +221,7 @@ _CONSOLE_OPERATIONS: Final = (
         "Get the current traffic of services",
         Access.FILTERED,
         TrafficList,
+        _IN_NAMESPACE,
     ),
     _read(
         "/api/v1/traffic/{service}",

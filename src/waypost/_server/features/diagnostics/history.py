@@ -10,17 +10,27 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.diagnostics import LIMIT_MAX, PastChange, PastChanges, PastService, PastSplit
+from waypost._protocol.commands import WHY_CRASHED
+from waypost._protocol.diagnostics import (
+    LIMIT_MAX,
+    InstanceEvent,
+    PastChange,
+    PastChanges,
+    PastService,
+    PastSplit,
+)
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing import RoutingRule, event_of, held_text, rollout_text, split_of
 from waypost._protocol.wire import Inspect
-from waypost._server.catalog.history import EntryChanges, History
+from waypost._server.catalog.crashes import is_drained
+from waypost._server.catalog.history import Author, EntryChanges, History
+from waypost._server.catalog.leases import WHY_SESSION_ENDED
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.routing import RuleHistory
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, TooOld
-from waypost.model import ChangeKind, InstanceId, ServiceName
+from waypost.model import ChangeKind, InstanceId, Record, ServiceName
 
 NOW_MS: Final = 1 << 53
 """A sentinel timestamp that means "now", independent of any clock."""
@@ -51,17 +61,24 @@ async def changes_of(
             return PastChanges(found)
         async for service, kind, author, row in cooperatively(entry.changes[::-1]):
             if request.service in ("", service) and shows(service):
-                view = instance_view(unpack(row))
+                record = unpack(row)
                 who = (author.name, author.address) if shows_author(service) else ("", "")
-                if request.id in ("", view.id):
-                    found.append(
-                        PastChange(
-                            entry.revision, _time_ms(entry), kind, author.protocol, *who, view
-                        )
-                    )
+                if request.id in ("", record.instance.id):
+                    when = entry.revision, _time_ms(entry)
+                    what = instance_view(record), _event_of(kind, author, record)
+                    found.append(PastChange(*when, kind, author.protocol, *who, *what))
         if len(found) >= request.limit:
             return PastChanges(found, entry.revision)
     return PastChanges(found, is_complete=begins_ms(history) <= request.time_ms)
+
+
+def _event_of(kind: ChangeKind, author: Author, record: Record) -> InstanceEvent:
+    if kind != "down":
+        return "suspect" if record.suspect else record.health
+    is_requested = bool(author.protocol) or record.why == WHY_SESSION_ENDED
+    has_failed = record.why.startswith(WHY_CRASHED) or not is_requested
+    # A drained instance was about to stop, even if its process exits without deregistering.
+    return "lost" if has_failed and not is_drained(record) else "removed"
 
 
 async def with_splits(

@@ -51,13 +51,17 @@ from waypost._server.registry.consumers import Dependency, SampledCall
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost.model import Query, Revision
+from waypost.model import Query, Revision, is_lane, namespace_of
 
 _SILENT_MS: Final = 1_000
 """The time without contact after which a member is reported as "away".
 
 The value spans many heartbeat intervals, so a single late heartbeat has no effect.
 """
+NO_NAMESPACE: Final = "/"
+"""The namespace filter that selects the services without a namespace."""
+_NAMESPACES_MAX: Final = 1_000
+"""The number of namespaces in the overview. A longer list would be useless in a menu."""
 
 
 class ConsensusReport(msgspec.Struct, frozen=True):
@@ -97,6 +101,11 @@ def _may_inspect(service: str) -> bool:
     return principal is None or not principal.is_limited or principal.may_inspect(service)
 
 
+def _is_in(namespace: str, name: str) -> bool:
+    """Return True if a name is that of a service in a namespace, or in any if it is empty."""
+    return not is_lane(name) and namespace in ("", namespace_of(name) or NO_NAMESPACE)
+
+
 class Diagnostics:
     """The diagnostic queries that all APIs share."""
 
@@ -123,8 +132,12 @@ class Diagnostics:
         registry.unfiltered.on_removal(self._matches, self._matches.pop)
 
     async def history(self, request: wire.Inspect) -> PastChanges:
+        """Return the changes to the requested service or lane, or else to a namespace."""
         self._require(request.service)
-        catalog, shows = self._node.catalog, self._registry.visible().catalog.shows
+        catalog = self._node.catalog
+        shows = self._registry.visible().catalog.shows
+        if not request.service:
+            shows = self._in(request.namespace)
         page = await past.changes_of(catalog.history, request, shows, _may_inspect)
         return await past.with_splits(page, catalog.rule_history, request, shows, _may_inspect)
 
@@ -145,6 +158,11 @@ class Diagnostics:
         )
         return Releases(await deployments_of(catalog, service, since_ms), page.splits)
 
+    def _in(self, namespace: str) -> Callable[[str], bool]:
+        """Return a test for the services of a namespace that the principal may see."""
+        shows = self._registry.visible().catalog.shows
+        return lambda name: _is_in(namespace, name) and shows(name)
+
     def _require(self, service: str) -> None:
         self._node.admit("list")
         if service:
@@ -158,15 +176,18 @@ class Diagnostics:
         query: Query | None = None,
         offset: int = 0,
         order: str = "health",
+        namespace: str = "",
     ) -> Overview:
         """Return the health of the cluster and ``limit`` services, in one of the ``ORDERS``.
 
-        Only services whose name contains ``name`` and that have an instance matching ``query`` are
-        included. The first ``offset`` services are skipped.
+        Only services in ``namespace`` whose name contains ``name`` and that have an instance
+        matching ``query`` are included. The first ``offset`` services are skipped.
         """
         reports = await self._reports.gather("state")
         catalog = self._registry.visible().catalog
-        services = await self.worst_first(name, query, order) if limit else []
+        known = self._known_names() if limit else []
+        names = [each for each in known if name.lower() in each and _is_in(namespace, each)]
+        services = await self.worst_first(names, query, order) if limit else []
         down = sum(each.state == "down" for each in services)
         degraded = sum(each.state == "degraded" for each in services)
         principal = PRINCIPAL.get()
@@ -200,6 +221,9 @@ class Diagnostics:
             with_bad_calls,
             self._traffic.is_collected,
             without_reports,
+            namespaces=sorted({namespace_of(each) or NO_NAMESPACE for each in known})[
+                :_NAMESPACES_MAX
+            ],
         )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
@@ -220,12 +244,14 @@ class Diagnostics:
                         failures[each.service] = failure
         return failures
 
+    def _known_names(self) -> list[str]:
+        """Return the names of the visible services, with or without instances."""
+        registered = self._registry.visible().catalog.service_names()
+        return list(dict.fromkeys([*self._expected_names(), *registered]))
+
     async def worst_first(
-        self, name: str = "", query: Query | None = None, order: str = "health"
+        self, names: list[str], query: Query | None = None, order: str = "health"
     ) -> list[ServiceHealth]:
-        catalog, part = self._registry.visible().catalog, name.lower()
-        known = dict.fromkeys([*self._expected_names(), *catalog.service_names()])
-        names = [each for each in known if part in each]
         if query is not None:
             names = await self._matching(names, query)
         rules = self._node.catalog.routing_rules.items()
@@ -276,7 +302,7 @@ class Diagnostics:
 
     async def service_metrics(self) -> list[Metric]:
         """Return the metrics of the services that the principal may resolve."""
-        services = await self.worst_first()
+        services = await self.worst_first(self._known_names())
         shows = self._registry.visible().catalog.shows
         traffic = await traffic_metrics(self._traffic, shows)
         rollouts = await rollout_metrics(self._node, self._rollouts, shows)
@@ -346,14 +372,21 @@ class Diagnostics:
             self._members(reports), sorted(events, key=lambda event: event.time_ms)
         )
 
-    async def graph(self) -> Graph:
-        """Return the dependency graph of the services that the principal may inspect."""
+    async def graph(self, namespace: str = "") -> Graph:
+        """Return the dependencies on the services that the principal may inspect.
+
+        A dependency belongs to the namespaces of both its ends. Lanes are omitted.
+        """
         counts, shows = Counter[tuple[str, str]](), self._registry.visible().catalog.shows
         shown_as = self._consumer_names()
         for report in await self._reports.gather("dependencies"):
             for each in report.dependencies:
-                if _may_inspect(each.service):
-                    counts[shown_as(each.consumer), each.service] += each.processes
+                if is_lane(each.consumer) or is_lane(each.service):
+                    continue
+                consumer = shown_as(each.consumer)
+                is_wanted = _is_in(namespace, each.service) or _is_in(namespace, consumer)
+                if is_wanted and _may_inspect(each.service):
+                    counts[consumer, each.service] += each.processes
         names = sorted({name for pair in counts for name in pair if shows(name)})
         services = [await self._health(name) async for name in cooperatively(names)]
         figures: dict[tuple[str, str], TrafficFigures] = {}
@@ -369,10 +402,10 @@ class Diagnostics:
         shows = self._registry.visible().catalog.shows
         return lambda consumer: consumer if shows(consumer) else "?"
 
-    async def traffic(self) -> TrafficList:
+    async def traffic(self, namespace: str = "") -> TrafficList:
         """Return the current traffic of the services that the principal may resolve."""
         self._require("")
-        return await traffic_list(self._traffic, self._registry.visible().catalog.shows)
+        return await traffic_list(self._traffic, self._in(namespace))
 
     async def service_traffic(self, service: str) -> ServiceTraffic:
         """Return the traffic of a service. Its consumers are shown as in ``graph``."""

@@ -1,18 +1,24 @@
 """Tests for the files and the endpoints that the console uses."""
 
 import re
+from contextlib import AsyncExitStack
 from hashlib import sha256
 from importlib import resources
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+import waypost
 from tests.support.nodes import LocalServer, running_server
+from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.harness import RestHarness, path_of
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
-from waypost._protocol.commands import PutKey
+from waypost._protocol.commands import Apply, PutKey
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
 from waypost._protocol.health_checks import ALIVE
 from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.traffic import Counts
 from waypost._protocol.wire import AccessRequest, AgentReport
 from waypost._server.cluster.startup import NodeConfig
@@ -57,6 +63,55 @@ async def test_failing_check_output_is_shown_only_with_the_grant(server: LocalSe
         assert overview["failures"] == {"orders": failure}
         past = (await server.request("/api/v1/past/orders", headers=headers)).json()
         assert past["failures"] == [failure]
+
+
+async def test_namespace_filters_the_views_and_lanes_are_omitted(server: LocalServer) -> None:
+    await server.features.registry.write([Apply("git", {}, {"a": DeclaredNamespace(lanes=True)})])
+    calls = {"a/web~fix": "a/db", "a/web": "b/db", "a/db": "a/web~fix", "b/db": "db", "db": "a/db"}
+
+    async def get(path: str, namespace: str) -> Any:
+        return (await server.request(f"/api/v1/{path}?namespace={namespace}")).json()
+
+    async def edges(namespace: str) -> list[tuple[str, str]]:
+        graph = await get("graph", namespace)
+        return [(each["consumer"], each["service"]) for each in graph["dependencies"]]
+
+    async with AsyncExitStack() as stack:
+        services = []  # A service is watched only while it is referenced.
+        for name, callee in calls.items():
+            client = await stack.enter_async_context(waypost.connect(server.native_address))
+            await client.register(name, port=1)
+            services.append(client.service(callee))
+        watched = server.node.observers.consumers.by_service
+        await wait_until(lambda: sum(map(len, watched.values())) == len(calls))
+
+        everything = ["a/db", "a/web", "b/db", "db"]
+        for namespace, names in (("", everything), ("a", everything[:2]), ("/", ["db"])):
+            overview, history = await get("overview", namespace), await get("history", namespace)
+            assert sorted(each["service"] for each in overview["services"]) == names
+            assert sorted({each["instance"]["service"] for each in history["changes"]}) == names
+            assert overview["namespaces"] == ["/", "a", "b"]
+        assert await edges("") == [("a/web", "b/db"), ("b/db", "db"), ("db", "a/db")]
+        assert await edges("a") == [("a/web", "b/db"), ("db", "a/db")]
+        assert (await server.request("/api/v1/history?service=a/web~fix")).json()["changes"]
+
+
+async def test_lanes_and_declarations_need_the_resolve_grant(server: LocalServer) -> None:
+    plan = RolloutPlan(notify_url="http://hooks.invalid/secret")
+    declared = {name: DeclaredService(lanes=True, rollout=plan) for name in ("a/web", "b/web")}
+    await server.features.registry.write([Apply("git", declared)])
+    for number in range(6):
+        await server.register("a/web~fix", f"w-{number}")
+    await enforce(server, {"web": Grants(resolve=("a/web",))})
+    headers = {"Authorization": f"Bearer {token_for('web')}"}
+
+    own = await server.request("/api/v1/past/a/web", headers=headers)
+    (lane,) = own.json()["lanes"]
+    assert (lane["lane"], lane["count"], len(lane["instances"])) == ("fix", 6, 5)
+    assert own.json()["details"]["declared"]["source"] == "git"
+    assert "secret" not in own.text
+    await server.request("/api/v1/past/b/web", 403, headers=headers)
+    assert (await server.request("/api/v1/overview", headers=headers)).json()["namespaces"] == ["a"]
 
 
 async def test_pages_list_each_service_and_key_once(rest: RestHarness) -> None:

@@ -6,7 +6,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._protocol.commands import Deregister, LogBatch, Register, SetRouting
+from waypost._cli.history import rows_of
+from waypost._protocol.commands import (
+    Deregister,
+    LogBatch,
+    Register,
+    RegisterChecked,
+    ReportCheck,
+    SetHealth,
+    SetRouting,
+)
+from waypost._protocol.health_checks import Check
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import Inspect
@@ -40,6 +50,27 @@ async def test_past_state_is_reconstructed_or_reported_too_old(log: list, retain
         assert changes.keys() == state.keys()
         assert all(changes[name] == state[name] for name in changes.keys() - past.uncertain)
         assert catalog.history.floor or not past.uncertain
+
+
+async def test_only_a_failure_is_a_red_event() -> None:
+    catalog, check = Catalog(), Check("tcp", kind="tcp", target="h:1")
+    commands = [
+        RegisterChecked(Register(Instance("a", "planned", "h", 1)), (check,)),
+        ReportCheck("a", "planned", "", "tcp", "passing", "connected"),
+        SetHealth("a", "planned", "draining"),
+        Deregister("a", "planned"),
+        Register(Instance("a", "killed", "h", 1)),
+        Deregister("a", "killed", crash="killed by SIGKILL"),
+    ]
+    for index, command in enumerate(commands, 1):
+        apply_entry(catalog, index, LogBatch(index, [[command]], [], index))
+
+    changes = (await changes_of(catalog.history, Inspect("history"), bool, bool)).changes[::-1]
+
+    events = ["starting", "passing", "draining", "removed", "passing", "lost"]
+    assert [each.event for each in changes] == events
+    cells = [row[2] for row in rows_of(changes, with_service=False)]
+    assert [str(cell) for cell in cells if cell.style == "red"] == ["lost"]
 
 
 async def test_past_state_has_the_split_of_its_time() -> None:

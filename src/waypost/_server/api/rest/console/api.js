@@ -5,16 +5,25 @@ import { t } from "./words.js";
 /** The user, as `GET api/v1/session` describes them. login.js keeps the fields up to date. */
 export const session = { isDemo: false, name: "", grants: null };
 
+/** Returns the service and the lane in a name such as "orders~fix-42". The rule matches model/_names.py. */
+export const splitLane = (name) => name.match(/^(.+)~([a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?)$/)?.slice(1) ?? [name, ""];
+
 const covers = (patterns, name) =>
   patterns.some((each) => each === name || (each.endsWith("*") && name.startsWith(each.slice(0, -1))));
+// The rule matches _protocol/identities.py.
+const coversService = (patterns, name) =>
+  [name, splitLane(name)[0]].some((each) => covers(patterns, each) || covers(patterns, `/${each}`));
 const isAdmin = () => !session.grants || session.grants.admin;
 
 /** The user's permissions, for hiding controls. The node still checks every request. */
 export const may = {
   /** Change the split and the rollout of a service. */
-  operate: (service) => isAdmin() || covers(session.grants.operate, service),
+  operate: (service) => isAdmin() || coversService(session.grants.operate, service),
   /** Drain, deregister, reweight or disable the instances of a service. */
-  change: (service) => may.operate(service) || covers(session.grants.register, service),
+  change: (service) =>
+    may.operate(service) ||
+    coversService(session.grants.register, service) ||
+    (splitLane(service)[1] !== "" && coversService(session.grants.lanes, service)),
   /** See the cluster, the identities and the audit log. */
   viewAll: () => isAdmin() || session.grants.viewer,
   readKeys: () => may.writeKeys() || session.grants.keys_read.length > 0,
@@ -60,7 +69,16 @@ export function inPath(service) {
   return segments.map(encodeURIComponent).join("/");
 }
 
-export const link = (view, parameters = {}) => `#/${view}${query(parameters)}`;
+/** Returns the address of a view. It keeps the selected namespace. */
+export const link = (view, parameters = {}) => `#/${view}${query({ namespace: place().namespace, ...parameters })}`;
+
+export const [ALL_NAMESPACES, NO_NAMESPACE] = ["*", "/"];
+
+/** Returns the selected namespace, which is the identity's by default, or "" if all are selected. */
+export function namespace() {
+  const selected = place().namespace ?? session.grants?.namespace ?? "";
+  return selected === ALL_NAMESPACES ? "" : selected;
+}
 
 /** Returns the current view and its parameters. They are kept in the URL, so they survive a reload. */
 export function place() {

@@ -1,6 +1,6 @@
 // The load balancing page, which explains how a consumer chose the instance for one sampled call.
 
-import { get, inPath, refresh } from "./api.js";
+import { get, inPath, namespace, refresh } from "./api.js";
 import { h } from "./dom.js";
 import { button, card, choice, instanceLink, table, tile, time } from "./parts.js";
 import { msText, t } from "./words.js";
@@ -11,7 +11,7 @@ let held = null; // The displayed call, which stays until the user requests anot
 export const title = () => t("Load balancing", "负载均衡");
 
 export async function show(place) {
-  const graph = await get("graph");
+  const graph = await get("graph", { namespace: namespace() });
   const sizes = new Map(graph.services.map((each) => [each.service, each.instances]));
   const watched = [...new Set(graph.dependencies.map((each) => each.service))].sort();
   const service =

@@ -1,4 +1,4 @@
-// The cluster page. Its first tab is the operator's view, and its second tab replays the consensus.
+// The cluster page, which shows the nodes, the sites and the agents.
 
 import { get, link, session } from "./api.js";
 import * as consensus from "./consensus.js";
@@ -11,24 +11,15 @@ const LITTLE_DISK = 0.1; // The free share of a disk below which an operator sho
 
 export const title = () => t("Cluster", "集群");
 
-export async function show(place, overview) {
-  const isConsensus = place.tab === "consensus";
-  const tab = (text, name) =>
-    h("a", { href: link("cluster", { tab: name }), "aria-current": Boolean(name) === isConsensus && "page" }, text);
+export async function show({ offset }, overview) {
+  const report = await get("cluster", { offset, limit: PAGE_SIZE });
+  const { status } = overview;
   return [
     h(
       "div.heading",
       h("h1", title()),
-      h("nav.tabs", { "aria-label": title() }, tab(t("Status", "状态")), tab(t("Consensus", "共识过程"), "consensus")),
+      status.engine !== "etcd" && h("a", { href: link("consensus") }, t("How elections and writes work", "选举与写入的原理")),
     ),
-    await (isConsensus ? consensus.show(overview) : operatorView(place, overview)),
-  ];
-}
-
-async function operatorView({ offset }, overview) {
-  const report = await get("cluster", { offset, limit: PAGE_SIZE });
-  const { status } = overview;
-  return [
     problemList(problemsOf(report, status)),
     h("div.tiles", writeTiles(overview), versionTile(status), backupTile(report), agentTile(report)),
     card(t("Nodes", "节点"), nodeTable(report, status), session.isDemo && consensus.killing(report.members)),

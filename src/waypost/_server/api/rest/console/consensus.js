@@ -1,8 +1,7 @@
-// The cluster page's second tab, which visualizes elections and writes, either live or as a step-by-step replay.
+// The consensus page, which visualizes elections and writes, either live or as a step-by-step replay.
 
 import { get, refresh, send, session } from "./api.js";
 import { h } from "./dom.js";
-import { stateAfter } from "./history.js";
 import { button, card, picture, table, time } from "./parts.js";
 import { msText, stateWord, t } from "./words.js";
 
@@ -11,7 +10,11 @@ const ROLES = { stands: "candidate", leads: "leader", write: "leader" };
 const known = new Map(); // Events are cached here, because a node loses them when it restarts.
 let replay = null; // Holds { steps, at } during a replay.
 
-export async function show({ status, quorum }) {
+export const title = () => t("Elections and writes", "选举与写入");
+
+export const show = async (_, overview) => [h("h1", title()), await explanation(overview)];
+
+async function explanation({ status, quorum }) {
   if (status.engine === "etcd") {
     return [
       h(
@@ -277,7 +280,7 @@ async function writeCard(write, { members, quorum, durable }) {
   const [change] = (await get("history", { before: index + 1, limit: 1 })).changes;
   const what =
     change?.revision === index
-      ? `${change.instance.id} → ${stateWord(stateAfter(change))}`
+      ? `${change.instance.id} → ${stateWord(change.event)}`
       : t("no instance changed", "未改动任何实例");
   const percent = (ms) => `${(95 * ms) / Math.max(committed_ms ?? 0, ...Object.values(disks), 0.01)}%`;
   const lane = (name) => {

@@ -1,6 +1,6 @@
 // The dependency page. A large graph is unreadable, so it is reduced to one service's neighbors.
 
-import { get, link } from "./api.js";
+import { get, link, namespace } from "./api.js";
 import { h } from "./dom.js";
 import {
   errorTone,
@@ -25,7 +25,7 @@ export const title = () => t("Dependencies", "依赖关系");
 export const EVERY_MS = 2000;
 
 export async function show({ service = "" }) {
-  const graph = await get("graph");
+  const graph = await get("graph", { namespace: namespace() });
   const health = new Map(graph.services.map((each) => [each.service, each]));
   const rank = (edge) =>
     Math.min(RANKS[toneOf(health.get(edge.service))] ?? 2, RANKS[trafficTone(edge.traffic)] ?? 2);

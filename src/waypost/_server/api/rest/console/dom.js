@@ -50,5 +50,9 @@ function makeAlike(present, node) {
   }
   for (const name of EVENTS) present[name] = node[name];
   if (node.type === "range") present.value = node.getAttribute("value");
+  const selected = node.nodeName === "SELECT" && node.value;
+  const wasSelected = selected !== false && present.querySelector("[selected]")?.value;
   update(present, [...node.childNodes]);
+  // Once the user has chosen an option, the attribute no longer selects one, as after the Back button.
+  if (selected !== wasSelected) present.value = selected;
 }

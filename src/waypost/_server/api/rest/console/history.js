@@ -1,10 +1,10 @@
 // The history page, which lists instance changes with their time, actor and reason.
 
-import { get } from "./api.js";
+import { get, namespace, NO_NAMESPACE } from "./api.js";
 import { h } from "./dom.js";
-import { addressOf, badge, cursorPager, field, instanceLink, paged, serviceLink, stateOf, table, time } from "./parts.js";
+import { addressOf, badge, cursorPager, field, instanceLink, paged, serviceLink, stateBadge, table, time } from "./parts.js";
 import { splitText, witnessTexts } from "./split.js";
-import { t } from "./words.js";
+import { stateWord, t } from "./words.js";
 
 const COMPARED = ["health", "host", "port", "weight", "zone", "version", "tags", "meta", "incarnation"];
 
@@ -16,10 +16,14 @@ export async function show({ service, id, before }) {
     h(
       "section",
       h("div.row.filters", field("service", t("Service", "服务")), field("id", t("Instance", "实例"))),
-      await pageOfChanges({ service: service?.trim(), id: service && id, before, limit: 40 }),
+      await pageOfChanges({ service: fullName(service?.trim()), id: service && id, namespace: namespace(), before, limit: 40 }),
     ),
   ];
 }
+
+/** Adds the selected namespace to a typed name that has none. */
+const fullName = (name) =>
+  name && !/[./]/.test(name) && !["", NO_NAMESPACE].includes(namespace()) ? `${namespace()}/${name}` : name;
 
 export async function pageOfChanges(conditions) {
   const past = await get("history", conditions);
@@ -35,12 +39,6 @@ export async function pageOfChanges(conditions) {
 
 /** Returns the changes to instances and splits on a page of the history, newest first. */
 export const eventsOf = ({ changes, splits = [] }) => [...changes, ...splits].sort((a, b) => b.revision - a.revision);
-
-/** Returns the state after a change. An instance that the registry had to remove counts as lost. */
-export function stateAfter({ kind, instance, protocol }) {
-  if (kind !== "down") return stateOf(instance);
-  return protocol || instance.why === "session ended" ? "removed" : "lost";
-}
 
 export function changeTable(changes, showsService = true) {
   const row = (change, at) => {
@@ -69,7 +67,7 @@ export function changeTable(changes, showsService = true) {
     return [
       time(change.time_ms),
       [showsService && [serviceLink(instance.service), " / "], instanceLink(instance)],
-      [badge(stateAfter(change)), reasons(change, older?.instance ?? instance)],
+      [stateBadge(change.event, instance.service), reasons(change, older?.instance ?? instance)],
       h("span.soft", who),
     ];
   };
@@ -89,7 +87,7 @@ function reasons({ kind, instance }, before) {
   const text = (value) => (typeof value === "string" ? value || "–" : JSON.stringify(value));
   const differences = COMPARED.filter((name) => text(before[name]) !== text(instance[name])).map((name) =>
     (name === "health"
-      ? t(`was ${before.health}`, `原为 ${before.health}`)
+      ? t(`was ${before.health}`, `原为${stateWord(before.health)}`)
       : `${name} ${text(before[name])} → ${text(instance[name])}`
     ).slice(0, 200),
   );

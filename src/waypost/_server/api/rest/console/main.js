@@ -3,9 +3,10 @@
 // returns DOM elements. Views poll the node, so their cost does not grow with the rate of changes.
 
 import * as access from "./access.js";
-import { get, link, may, place, refresh } from "./api.js";
+import { ALL_NAMESPACES, get, link, may, namespace, NO_NAMESPACE, place, refresh, session } from "./api.js";
 import * as balancing from "./balancing.js";
 import * as cluster from "./cluster.js";
+import * as consensus from "./consensus.js";
 import * as dependencies from "./dependencies.js";
 import { h, update } from "./dom.js";
 import * as history from "./history.js";
@@ -18,12 +19,15 @@ import * as service from "./service.js";
 import * as site from "./site.js";
 import { t, timeText } from "./words.js";
 
-const LISTED = { overview: overviewView, history, dependencies, cluster, balancing, keys, access };
+const LISTED = { overview: overviewView, history, dependencies, cluster, keys, access };
 const IS_ALLOWED = { cluster: may.viewAll, keys: may.readKeys, access: may.viewAll };
-const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site }));
+const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site, balancing, consensus }));
+const BY_NAMESPACE = ["overview", "history", "dependencies"];
+const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;
 let overview = null;
+let namespaces = [];
 let silence = null;
 let staleView = null; // The reason why the view could not be refreshed.
 let drawnMs = 0;
@@ -64,8 +68,25 @@ function banner() {
   if (status.unready_reason) return [refused, status.unready_reason];
   const failure = status.problems.find((each) => each.severity !== "warning");
   if (failure?.kind === "CallsFailing") return [t("Calls are failing", "调用正在失败"), failure.message];
+  if (failure?.kind === "ServiceDown") return [t("A service is down", "有服务不可用"), failure.message];
   if (failure) return [t("The registry has a problem", "注册中心出现故障"), failure.message];
   return staleView ? [t("This page is out of date", "此页面已过时"), `${retrying(drawnMs)} (${staleView.message})`] : [];
+}
+
+/** Returns the menu of namespaces, or null if the registry has none. */
+function namespaceChoice() {
+  const names = [...new Set([...namespaces, session.grants?.namespace, namespace()])].filter(Boolean).sort();
+  if (!namespace() && names.every((each) => each === NO_NAMESPACE)) return null;
+  const oninput = (event) => {
+    const { view } = place();
+    location.hash = link(BY_NAMESPACE.includes(view) ? view : "overview", { namespace: event.target.value });
+  };
+  const texts = new Map([
+    [ALL_NAMESPACES, t("All namespaces", "全部命名空间")],
+    [NO_NAMESPACE, t("No namespace", "无命名空间")],
+  ]);
+  const option = (value) => h("option", { value, selected: value === (namespace() || ALL_NAMESPACES) }, texts.get(value) ?? value);
+  return h("select", { "aria-label": t("Namespace", "命名空间"), oninput }, [...new Set([ALL_NAMESPACES, ...names])].map(option));
 }
 
 function drawFrame() {
@@ -87,6 +108,7 @@ function drawFrame() {
   update(
     header,
     h("strong", "Waypost"),
+    namespaceChoice(),
     h("nav", Object.entries(LISTED).map(entry)),
     h("small", overview && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
     account(),
@@ -107,6 +129,12 @@ async function watchCluster() {
   }
   drawFrame();
   setTimeout(watchCluster, 700);
+}
+
+async function watchNamespaces() {
+  // The banner reports errors.
+  if (!document.hidden) ({ namespaces } = await get("overview", { limit: 1 }).catch(() => ({ namespaces })));
+  setTimeout(watchNamespaces, NAMESPACES_MS);
 }
 
 async function drawView() {
@@ -131,6 +159,7 @@ async function drawView() {
 
 await logIn();
 await watchCluster();
+watchNamespaces();
 addEventListener("refresh", drawView);
 addEventListener("visibilitychange", drawView);
 addEventListener("hashchange", () => {

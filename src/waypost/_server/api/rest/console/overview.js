@@ -1,6 +1,6 @@
 // The overview page, which shows the cluster status and the least healthy services.
 
-import { get, link, session } from "./api.js";
+import { get, link, namespace, session } from "./api.js";
 import { writeTiles } from "./cluster.js";
 import { h } from "./dom.js";
 import { coverageText, errorTone, figureCells, figureHeadings, sourcesText, sparkline, statusesOf } from "./figures.js";
@@ -16,6 +16,7 @@ import {
   pager,
   problemList,
   serviceTone,
+  shortageText,
   table,
   tile,
   toneOf,
@@ -27,9 +28,10 @@ import { t } from "./words.js";
 export const title = () => t("Overview", "概览");
 
 export async function show(place) {
+  const { name, order, offset } = place;
   const [now, past] = await Promise.all([
-    get("overview", { name: place.name, order: place.order, limit: PAGE_SIZE, offset: place.offset, ...conditions(place) }),
-    get("history", { since: "15m", limit: 8 }).catch(() => ({ changes: [] })),
+    get("overview", { name, order, offset, limit: PAGE_SIZE, namespace: namespace(), ...conditions(place) }),
+    get("history", { since: "15m", limit: 8, namespace: namespace() }).catch(() => ({ changes: [] })),
   ]);
   const none = now.status.services
     ? t("No matching services.", "没有符合条件的服务。")
@@ -71,7 +73,7 @@ function welcome() {
     ),
     h(
       "a",
-      { href: link("cluster", { tab: "consensus" }) },
+      { href: link("consensus") },
       t("See what happens when the leader is killed", "看看领导者被终止后会怎样"),
     ),
     t(", or see ", "，或者看看"),
@@ -94,7 +96,7 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
   tile(
     t("Services degraded", "部分可用的服务"),
     degraded,
-    t("with some unusable instances", "有实例不可用"),
+    t("lack some usable instances", "可用实例不足"),
     degraded ? "warn" : "good",
   ),
   tile(
@@ -108,12 +110,16 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
 ];
 
 function serviceRow(health, { failures, splits, is_traffic_collected }) {
-  const { service, pickable, instances, traffic } = health;
+  const { service, pickable, instances, traffic, lanes } = health;
   const own = (byService) => Object.hasOwn(byService, service) && byService[service];
   const noFigures = is_traffic_collected ? t("no reports", "没有上报") : t("off (--no-traffic)", "已关闭（--no-traffic）");
   const countTone = toneOf({ ...health, traffic: null });
   return [
-    [h(`span.dot.${serviceTone(health)}`), h("a", { href: link("service", { service }), title: service }, service)],
+    [
+      h(`span.dot.${serviceTone(health)}`),
+      h("a", { href: link("service", { service }), title: service }, service),
+      lanes.length > 0 && [" ", laneCount(lanes.length)],
+    ],
     h(
       `span.${countTone === "good" ? "" : countTone}`,
       { title: t("usable instances / all instances", "可用实例 / 全部实例") },
@@ -122,8 +128,15 @@ function serviceRow(health, { failures, splits, is_traffic_collected }) {
     ...figureCells(traffic),
     traffic ? sparkline(traffic.sparkline) : h("span.soft", noFigures),
     traffic ? h("span.soft", { title: coverageText(traffic) }, sourcesText(traffic)) : h("span.soft", t("not measured", "未测量")),
-    [errorNote(traffic), own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
+    [shortageNote(health), errorNote(traffic), own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
   ];
+}
+
+const laneCount = (count) => h("span.badge.lane", t(count > 1 ? `${count} lanes` : "1 lane", `${count} 条泳道`));
+
+function shortageNote(health) {
+  const text = shortageText(health);
+  return text && h("span", { title: text }, badge(health.state), `${text} `);
 }
 
 function errorNote(traffic) {
@@ -144,8 +157,8 @@ function splitNote(split) {
   ];
 }
 
-function instanceNote({ service, instances, by_health, traffic }, failure) {
-  if (!instances) return !traffic?.statuses.no_instance && t("no instances left", "已没有任何实例");
+function instanceNote({ service, state, by_health, traffic }, failure) {
+  if (state === "absent") return h("span.soft", t("needs no instances", "不需要实例"));
   const counts = Object.entries(by_health).filter(([state]) => state !== "passing");
   const reason = failure && (failure.output || failure.why);
   return h(

@@ -1,6 +1,6 @@
 // UI components shared by several views.
 
-import { amendPlace, link, place, refresh } from "./api.js";
+import { amendPlace, link, place, refresh, splitLane } from "./api.js";
 import { h, update } from "./dom.js";
 import { trafficTone } from "./figures.js";
 import { stateWord, t, timeText } from "./words.js";
@@ -9,17 +9,27 @@ export const PAGE_SIZE = 50;
 
 export const card = (title, ...children) => h("section", h("h2", title), children);
 export const badge = (state, count = "") => h(`span.badge.${state}`, `${count} ${stateWord(state)}`.trim());
+/** Like `badge`, for the state of an instance. It has no color in a lane, where a failure harms no user. */
+export const stateBadge = (state, service) => (splitLane(service)[1] ? h("span.badge.lane", stateWord(state)) : badge(state));
 export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.health);
 // Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
-export function toneOf({ pickable, by_health: counts, traffic }) {
-  const hasFault = counts.critical || counts.suspect || counts.warning;
+export function toneOf({ state, pickable, min_instances, by_health: counts, traffic }) {
+  if (state === "absent") return "soft";
+  const hasFault = counts.critical || counts.suspect || counts.warning || pickable < min_instances;
   return !pickable ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
+}
+/** Returns the reason why a service lacks instances, or "" if it has enough. */
+export function shortageText({ cause, pickable, min_instances: minimum }) {
+  if (cause === "crashed") return t("The last instance crashed.", "最后一个实例已崩溃。");
+  if (cause === "called") return t("Called, but no instances.", "仍有调用，但没有任何实例。");
+  if (cause === "declared") return t("Declared, but no instances.", "已声明，但没有任何实例。");
+  return pickable < minimum ? t(`Below its minimum of ${minimum}.`, `低于声明的最少实例数 ${minimum}。`) : "";
 }
 /** Like `toneOf`, but only reported calls can make a service green. */
 export const serviceTone = (health) => (toneOf(health) === "good" && !health.traffic ? "soft.unmeasured" : toneOf(health));
 export const addressOf = ({ host, port }) => (host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
-export const serviceLink = (service) => h("a", { href: link("service", { service }) }, service);
-export const instanceLink = ({ service, id }) => h("a", { href: link("instance", { service, id }) }, id);
+export const serviceLink = (name) => h("a", { href: link("service", { service: splitLane(name)[0] }) }, name);
+export const instanceLink = ({ service, id }) => h("a.id", { href: link("instance", { service, id }), title: id }, id);
 export const button = (text, onclick, kind = "") => h(`button.${kind}`, { type: "button", onclick }, text);
 export const time = (ms) => h("time", timeText(ms));
 export const tile = (title, value, note, tone = "") =>

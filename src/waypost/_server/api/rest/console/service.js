@@ -1,14 +1,29 @@
-// The service page, which shows the traffic, the split and rollout, the instances and the history.
+// The service page, which shows the traffic, the split and rollout, the instances, the lanes and the history.
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
 import { figureCells, figureHeadings, trafficTone } from "./figures.js";
 import { pageOfChanges } from "./history.js";
-import { addressOf, badge, card, conditions, field, filters, instanceLink, paged, stateOf, table, tile, toneOf } from "./parts.js";
+import {
+  addressOf,
+  badge,
+  card,
+  conditions,
+  field,
+  filters,
+  instanceLink,
+  paged,
+  shortageText,
+  stateBadge,
+  stateOf,
+  table,
+  tile,
+  toneOf,
+} from "./parts.js";
 import { spillOverCard } from "./site.js";
 import { rolloutCard, splitCard } from "./split.js";
 import { caveats, charts, consumerCard, rangeChoice, statusCard, trafficTiles } from "./traffic.js";
-import { stateWord, t } from "./words.js";
+import { durationText, stateWord, t } from "./words.js";
 
 const WORST_FIRST = ["critical", "suspect", "warning", "starting", "draining", "passing"];
 const PAGE_SIZE = 20; // The history below the list should stay within reach.
@@ -41,15 +56,18 @@ export async function show({ service, at, before, minutes = "15", ...others }) {
       "div.heading",
       h("h1", service),
       h("a", { href: link("dependencies", { service }) }, t("Dependencies", "依赖关系")),
-      h("a", { href: link("balancing", { service }) }, t("Load balancing", "负载均衡")),
+      h("a", { href: link("balancing", { service }) }, t("How a call chooses an instance", "调用如何选择实例")),
       traffic.versions.length > 0 && h("div.row.filters.range", rangeChoice(minutes)),
     ),
-    h("div.tiles", healthTile(now.instances, traffic.current), trafficTiles(traffic.current)),
+    now.details.declared && declarationLine(now.details.declared),
+    shortage(now.details),
+    h("div.tiles", healthTile(now.details.health, traffic.current), trafficTiles(traffic.current)),
     h("div.stack.charted", caveats(traffic), await charts(traffic, releases, Number(minutes), versionTone)),
     spillOver,
     h("div.columns.fitted", splitCard(split, versions), rollout ?? consumers),
     statusCard(traffic), // It comes and goes, so it must not move the buttons of the rollout.
     instanceCard(filtered || now, at ? [] : traffic.instances, versionTone),
+    now.lanes.length > 0 && laneCard(now.lanes),
     rollout && consumers,
     card(t("History", "历史"), changes),
   ];
@@ -57,14 +75,67 @@ export async function show({ service, at, before, minutes = "15", ...others }) {
 
 const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
 
-function healthTile(instances, traffic) {
-  const [pickable, by_health] = [instances.filter(isUsable).length, {}];
-  for (const state of instances.map(stateOf)) by_health[state] = (by_health[state] ?? 0) + 1;
-  const note = Object.entries(by_health).map(([state, count]) => `${count} ${stateWord(state)}`);
-  const tone = toneOf({ pickable, by_health });
+function declarationLine({ min_instances, source, automatic, rollout }) {
+  const fact = (name, value) => h("span", h("span.soft", `${name} `), value);
+  const plan = ({ steps, hold_ms }) => {
+    const [shares, hold] = [steps.map((each) => `${each}%`).join(" → "), durationText(hold_ms / 1000)];
+    return t(`${shares}, ${hold} each`, `${shares}，每步 ${hold}`);
+  };
+  return h(
+    "div.heading.declaration",
+    fact(t("Declared by", "声明来源"), source || "–"),
+    fact(t("Minimum instances", "最少实例数"), min_instances),
+    fact(t("Rollout", "发布方式"), automatic ? t("automatic", "自动") : t("manual", "手动")),
+    rollout && fact(t("Steps", "步骤"), plan(rollout)),
+  );
+}
+
+/** Explains why a service has no instances, or fewer than it has declared. */
+function shortage({ health, crashed_id }) {
+  const text = shortageText(health);
+  const last = crashed_id && [" ", instanceLink({ service: health.service, id: crashed_id })];
+  return text && h(`p.verdict.${toneOf(health)}`, badge(health.state), text, last);
+}
+
+function laneCard(lanes) {
+  const [listed, pager] = paged(lanes, "lanes", 10);
+  const line = (each) =>
+    h(
+      "div",
+      instanceLink(each),
+      " ",
+      stateBadge(stateOf(each), each.service),
+      h("span.soft", [addressOf(each), each.version, each.why].filter(Boolean).join(" · ")),
+    );
+  const row = ({ lane, count, instances }) => {
+    const more = count - instances.length;
+    return [
+      h("strong", lane),
+      h("code", `baggage: waypost-lane=${lane}`),
+      [instances.map(line), more > 0 && h("small", t(`and ${more} more`, `另有 ${more} 个`))],
+    ];
+  };
+  return h(
+    "section.lanes",
+    h("h2", `${t("Lanes", "泳道")} (${lanes.length})`),
+    h(
+      "small",
+      t(
+        "An instance in a lane receives only the calls with its header. It does not count toward the figures above.",
+        "泳道中的实例只接收带有对应请求头的调用，不计入上方的数据。",
+      ),
+    ),
+    table([t("Lane", "泳道"), t("Header", "请求头"), t("Instances", "实例")], listed.map(row)),
+    pager,
+  );
+}
+
+function healthTile(health, traffic) {
+  const note = Object.entries(health.by_health).map(([state, count]) => `${count} ${stateWord(state)}`);
+  const tone = toneOf(health);
   return tile(
     t("Usable instances", "可用实例"),
-    `${pickable} / ${instances.length}`,
+    `${health.pickable} / ${health.instances}`,
     note.join(", "),
     // A service must not look green if its calls fail or are not measured.
     tone === "good" && (!traffic || trafficTone(traffic)) ? "" : tone,

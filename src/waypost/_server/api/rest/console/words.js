@@ -11,6 +11,8 @@ const STATES = {
   draining: "摘流中",
   suspect: "疑似失联",
   removed: "已移除",
+  degraded: "部分可用",
+  down: "不可用",
   running: "进行中",
   paused: "已暂停",
   completed: "已完成",
