@@ -1,19 +1,20 @@
 """Regular expressions with which other programs find a lane's mark in the ``baggage`` header.
 
 The syntax is common to RE2, Go, Java and JavaScript, and a pattern must match the whole header.
+Unlike ``lane_in``, a pattern matches any of several marks, because RE2 cannot look ahead.
 
 See "Baggage HTTP Header Format" in the W3C's Baggage specification.
 """
 
 from typing import Final
 
-HEADER: Final = "baggage"
+from waypost._protocol.baggage import LANE_KEY
 
 
 def _marked_with(value: str) -> str:
     # Envoy rejects a whole response if a pattern has over 100 instructions. This one has 99 for the
     # longest lane, and would have 101 with capturing groups.
-    return rf"(?:.*,)?[ \t]*waypost-lane[ \t]*=[ \t]*{value}[ \t]*(?:[,;].*)?"
+    return rf"(?:.*,)?[ \t]*{LANE_KEY}[ \t]*=[ \t]*{value}[ \t]*(?:[,;].*)?"
 
 
 ANY_LANE: Final = _marked_with("[0-9A-Za-z-]+")

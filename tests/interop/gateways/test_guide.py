@@ -1,10 +1,12 @@
 """Real gateways follow splits and judge rollouts, on three secured nodes."""
 
+import sys
 from collections import Counter
 
 import pytest
 
-from tests.interop.gateways.setups import Setup
+from tests.interop.gateways.setups import Setup, file_of
+from tests.support.processes import Process
 from tests.support.waiting import poll_until
 from waypost._cli.report.formats import LogParser
 
@@ -76,6 +78,27 @@ def test_inside_request_reaches_its_lane_while_it_exists(setup: Setup, gateway: 
     setup.cluster.run("deregister", "orders~fix-4", "b")
     reaches("1")
     assert seen == {"1", "lane"}
+
+
+EDGE = """
+import fastapi, waypost
+
+app = fastapi.FastAPI()
+app.get("/")(lambda: waypost.current_lane() or "none")
+app = waypost.asgi.registered(app, "edge")
+public_app = without_baggage(app)
+"""
+
+
+@pytest.mark.parametrize(("app", "lane"), [("app", '"fix-4"'), ("public_app", '"none"')])
+def test_python_gateway_removes_the_mark(setup: Setup, app: str, lane: str) -> None:
+    (setup.directory / "edge.py").write_text(file_of("edge.py", {}) + EDGE)
+    env = setup.cluster.cli.env | {"WAYPOST": setup.cluster.allow("web", "--register", "edge")}
+    command = [sys.executable, "-m", "uvicorn", f"edge:{app}", "--port", str(setup.port)]
+
+    with Process(command, cwd=setup.directory, env=env) as server:
+        server.expect(lambda: setup.get() == '"none"', "it responds")
+        assert setup.get("/", 30, baggage="a=1", Baggage=MARK) == lane
 
 
 @pytest.mark.parametrize("gateway", ["traefik", "nginx"])

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._protocol.attempts import LATENCY_MS_MAX, NAME_CHARS_MAX
-from waypost._protocol.lane_patterns import ANY_LANE
+from waypost._protocol.baggage import lane_in
 from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
 from waypost.errors import Invalid
 from waypost.model import validate_service
@@ -27,7 +27,6 @@ _NGINX_SECONDS_MIN: Final = 0.0005
 """The latency for a logged 0.000, which would otherwise look ten times faster than 0.001."""
 _NGINX_GROUPS: Final = re.compile(r" : ?")
 """The separator that nginx logs after an internal redirect, such as that of ``error_page``."""
-_has_mark: Final = re.compile(ANY_LANE).fullmatch
 
 _Value = str | float | None
 
@@ -99,7 +98,7 @@ class LogParser:
             raise ValueError("The line has neither Traefik's 'StartUTC' nor nginx's 'msec'.")
         for attempt in attempts:
             _validate(attempt)
-        if _has_mark(line.baggage or line.traefik_baggage):
+        if lane_in(line.baggage or line.traefik_baggage):
             attempts = [attempt._replace(is_marked=True) for attempt in attempts]
         return ended_s, attempts
 

@@ -18,8 +18,9 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.baggage import BAGGAGE_HEADER
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.lane_patterns import HEADER, pattern_of
+from waypost._protocol.lane_patterns import pattern_of
 from waypost._protocol.preference import Preference
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.schemes import declares_tls
@@ -76,9 +77,8 @@ async def _child_routers(call: Call, reads: ReadView) -> dict[ServiceName, objec
     routers: dict[ServiceName, object] = {}
     async for service, refs in cooperatively(by_service.items()):
         for lane in ("", *reads.catalog.lanes(call.service_of(service))):
-            rule = (
-                f"HeaderRegexp(`{HEADER}`, `^{pattern_of(lane)}$`)" if lane else "PathRegexp(`.*`)"
-            )
+            mark = f"HeaderRegexp(`{BAGGAGE_HEADER}`, `^{pattern_of(lane)}$`)"
+            rule = mark if lane else "PathRegexp(`.*`)"
             name = lane_name(service, lane)
             # Traefik tries the longest rule first.
             routers[name] = {"rule": rule, "service": name, "parentRefs": refs}

@@ -24,6 +24,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol import lane_patterns
+from waypost._protocol.baggage import BAGGAGE_HEADER
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.xds import policy
@@ -156,7 +157,7 @@ def _routes(name: str, service: ServiceName, assignments: Assignments) -> Messag
         targets.append((lane_patterns.ANY_LANE, "", MARKED_SUFFIX))
     routes: list[Message] = []
     for pattern, lane, suffix in (*targets, ("", default, "")):
-        mark = {"name": lane_patterns.HEADER, "string_match": {"safe_regex": {"regex": pattern}}}
+        mark = {"name": BAGGAGE_HEADER, "string_match": {"safe_regex": {"regex": pattern}}}
         for headers, variant, action in policy.GRPC_ROUTES if is_grpc else policy.ENVOY_ROUTES:
             cluster = name_of(service, lane, variant)
             match = {"prefix": "", "headers": [mark, *headers] if pattern else headers}
