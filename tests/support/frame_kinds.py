@@ -13,6 +13,7 @@ FRAME_KINDS: dict[str, int] = {
 _LATER_REQUESTS = (
     wire.OVERDUE,
     wire.ATTEMPTS,
+    wire.CONFIGURE,
     wire.AGENT_RESULTS,
     wire.AGENT_ENTRIES,
     wire.AGENT_ACCOUNT,
