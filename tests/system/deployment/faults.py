@@ -258,7 +258,7 @@ def default_token_expired(d: Deployment) -> Steps:
 
 
 def _change_rules(d: Deployment) -> None:
-    d.put_trust_rules("--keys", "{name}/")
+    d.put_trust_rules('keys = ["{name}/"]')
     d.put_trust_rules()
 
 
