@@ -214,6 +214,8 @@ def test_rollout_alerts_fire_once_for_all_nodes_and_end(tmp_path: Path) -> None:
 def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:
     leader, *_ = lab.cluster("--backup-dir", str(lab.folder / "backups"))
     lab.register(leader, "orders", version="1")
+    (path := lab.folder / "waypost.toml").write_text("[services.orders]")
+    assert lab.run(leader, "apply", str(path))[0] == 0
     lab.request(leader, "PUT", "/api/v1/rollouts/orders", json={"version": "2"})
     lab.keep_calling(leader.address, "orders", lambda: True)
     lab.keep_calling(leader.address, "unknown", lambda: False)
