@@ -106,6 +106,6 @@ def test_last_change_is_shown_as_a_time(cli: Cli, server: str, registry: Blockin
 
     lines = cli.show("services", server=server).out.splitlines()
 
-    assert lines[0].split() == ["SERVICE", "INSTANCES", "USABLE", "LAST", "CHANGE"]
+    assert lines[0].split()[-3:] == ["MINIMUM", "LAST", "CHANGE"]
     (timed,) = [line.split() for line in lines if line.startswith("timed")]
-    assert timed[3].count(":") == 2
+    assert timed[5].count(":") == 2

@@ -32,8 +32,10 @@ def test_services_are_a_table_on_a_terminal(
     listed = cli.show("services", server=server)
 
     assert listed.code == 0
-    assert listed.out.split()[:3] == ["SERVICE", "INSTANCES", "USABLE"]
-    assert any(line.split()[:3] == ["tabled", "1", "1"] for line in listed.out.splitlines())
+    assert listed.out.split()[:4] == ["SERVICE", "STATE", "INSTANCES", "USABLE"]
+    assert any(
+        line.split()[:4] == ["tabled", "healthy", "1", "1"] for line in listed.out.splitlines()
+    )
 
 
 def test_empty_registry_is_reported_as_empty(cli: Cli) -> None:

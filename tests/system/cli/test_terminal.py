@@ -10,6 +10,7 @@ import threading
 import unicodedata
 from collections.abc import Callable, Iterator
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,6 +22,7 @@ from waypost._cli import output, top
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import echo, visible, warn
 from waypost._protocol import wire
+from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._protocol.problems import NodeProblem
@@ -141,6 +143,7 @@ def hostile_node() -> Iterator[str]:
     cluster = wire.ClusterState(
         HOSTILE, HOSTILE, HOSTILE, 1, True, HOSTILE, 1, 1, [member], HOSTILE
     )
+    down = ServiceHealth("down" + HOSTILE, 0, 0, {}, state="down", why=HOSTILE)
     responses: dict[int, tuple[int, object]] = {
         wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(HOSTILE)])),
         wire.LIST: (
@@ -148,6 +151,7 @@ def hostile_node() -> Iterator[str]:
             wire.Services(1, 0, "follower", [wire.ServiceSummary(HOSTILE, 1, 1, 1)]),
         ),
         wire.CHECKS: (wire.CHECKED, wire.Checked(1, [check], 1)),
+        wire.INSPECT: (wire.PIECE, msgspec.json.encode([down])),
         wire.STATUS: (wire.STATE, status),
         wire.CLUSTER: (wire.MEMBERS, cluster),
         wire.WRITE: (wire.FAULT, wire.Fault("rejected", HOSTILE)),
