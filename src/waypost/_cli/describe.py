@@ -186,6 +186,7 @@ def _as_json(shown: _Description) -> dict[str, object]:
         "rollout": shown.rollout,
         "traffic": shown.traffic.current,
         "callers": shown.traffic.consumers,
+        "called_by": shown.details.called_by,
         "history": shown.changes,
         "problems": shown.details.problems,
         "hidden": shown.hidden,
@@ -202,7 +203,7 @@ def _print(shown: _Description) -> None:
         "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
         "Rollout": [_rollout_text(shown.rollout)],
         "Traffic": [_traffic_text(shown.traffic)],
-        "Callers": _caller_lines(shown.traffic),
+        "Callers": _caller_lines(shown.traffic, details.called_by),
         "Problems": [
             styled(f"{each.kind}: {each.message}", output.problem_color(each))
             for each in details.problems
@@ -274,13 +275,12 @@ def _traffic_text(traffic: ServiceTraffic) -> str:
     return _figures_text(traffic.current)
 
 
-def _caller_lines(traffic: ServiceTraffic) -> list[str]:
+def _caller_lines(traffic: ServiceTraffic, called_by: str) -> list[str]:
     if traffic.consumers is None:
         return [_HIDDEN["callers"]]
     ranked = sorted(traffic.consumers, key=lambda each: (-each.current.errors, -each.current.rate))
-    return [f"{each.consumer}: {_figures_text(each.current)}" for each in ranked] or [
-        "none reported"
-    ]
+    lines = [f"{each.consumer}: {_figures_text(each.current)}" for each in ranked]
+    return lines or [f"a client with the identity {called_by!r}" if called_by else "none reported"]
 
 
 def _figures_text(figures: TrafficFigures) -> str:

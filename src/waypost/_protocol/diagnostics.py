@@ -281,6 +281,8 @@ class ServiceDetails(msgspec.Struct, frozen=True):
     """The declaration without the URLs of its rollout plan, or None if there is none."""
     crashed_id: InstanceId
     """The last instance if it has crashed, or "". Deregistering it dismisses the crash."""
+    called_by: str
+    """An identity that calls the service although it has no instances, or "" if none is shown."""
     problems: list[NodeProblem]
     may_inspect: bool
     """Whether the client may see who calls the service, and who has changed it."""

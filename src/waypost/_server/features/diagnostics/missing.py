@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.diagnostics import Cause
+from waypost._protocol.identities import ANYONE
 from waypost._server.catalog.crashes import CRASH_MS
 from waypost._server.catalog.state import Crash
 from waypost._server.features.traffic.reports import Traffic
@@ -47,7 +48,8 @@ class MissingServices:
         """The time since which each watched service has had no instance."""
         self._own: list[_Call] = []
         self._relayed: dict[str, tuple[list[_Call], float]] = {}
-        self._called: dict[ServiceName, None] = {}
+        self._called: dict[ServiceName, str] = {}
+        """The missing services that clients call, each with the account of one client."""
         self._channel = node.peers.channel("missing services", self._take_relayed)
 
     def causes(self) -> dict[ServiceName, Cause]:
@@ -76,6 +78,10 @@ class MissingServices:
             return None
         return crash
 
+    def caller_of(self, name: ServiceName) -> str:
+        """Return an identity that calls an undeclared service without instances, or ""."""
+        return (self._called[name] or ANYONE) if name in self._called else ""
+
     def has_instances(self, name: ServiceName) -> bool:
         """Return True if a lookup of a name finds instances, at this site or another."""
         if name in self._node.catalog.services.by_name:
@@ -102,7 +108,7 @@ class MissingServices:
             self._channel.broadcast(msgspec.msgpack.encode((self._node.name, self._own)))
         self._relayed = {k: v for k, v in self._relayed.items() if now_s - v[1] < _RELAYED_S}
         relayed = (call for some, _ in self._relayed.values() for call in some)
-        self._called = dict.fromkeys(name for name, _ in _fair_part([*self._own, *relayed]))
+        self._called = dict(_fair_part([*self._own, *relayed]))
 
     def _counts(self, name: ServiceName, account: str) -> bool:
         """Return True if a client's calls make an undeclared service missing."""

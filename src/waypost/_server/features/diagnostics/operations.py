@@ -280,9 +280,15 @@ class Diagnostics:
         declared = self._node.catalog.declarations.services.get(service)
         if declared and declared.rollout:
             declared = msgspec.structs.replace(declared, rollout=declared.rollout.anonymous())
-        problems = self._node.problems.of_service(service, with_private=_may_inspect(service))
-        crashed_id = crash.id if crash else ""
-        return ServiceDetails(health, declared, crashed_id, problems, _may_inspect(service))
+        may_inspect = _may_inspect(service)
+        return ServiceDetails(
+            health,
+            declared,
+            crash.id if crash else "",
+            self._missing.caller_of(service) if may_inspect else "",
+            self._node.problems.of_service(service, with_private=may_inspect),
+            may_inspect,
+        )
 
     async def _health(self, name: str) -> ServiceHealth:
         health, catalog = await self._node.observers.responses.health(name), self._node.catalog

@@ -112,6 +112,7 @@ async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() 
 
         await wait_until(lambda: "cache, db," in problems(server).get("called", ""))
         assert await states(server) == {"cache": "down", "db": "down"}
+        assert (await server.features.diagnostics.details("db")).called_by == "dns"
 
 
 async def test_tenant_adds_few_names_and_sees_only_its_own(tmp_path: Path) -> None:
