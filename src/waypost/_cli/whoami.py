@@ -1,6 +1,5 @@
 """The ``waypost whoami`` command, which shows how the registry and the client see this process."""
 
-import os
 from typing import Any
 
 import click
@@ -9,6 +8,7 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import NAMESPACE_SOURCES, client_command, shown_server
+from waypost._client.lanes import own_lane
 from waypost._client.namespace import UNKNOWN
 from waypost._client.registry import core_of
 from waypost._protocol.connection_string import parse_connection_string
@@ -46,7 +46,7 @@ async def whoami(registry: "waypost.Registry") -> int:
         "expires_in_ms": (found and found.token_left_ms) or None,
         "namespace": namespace.name if is_known else None,
         "namespace_source": namespace.source,
-        "lane": os.environ.get("WAYPOST_LANE", ""),
+        "lane": own_lane(),
         "registry": shown_server(server),
         "error": error and {"code": error.code, "message": error.message},
     }
