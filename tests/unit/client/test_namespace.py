@@ -12,6 +12,7 @@ from aiohttp import web
 
 import waypost
 from tests.support.callers import CALLERS, caller
+from tests.support.grpc_replicas import call_grpc, grpc_replicas
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_port
 from tests.support.replicas import replicas
@@ -20,7 +21,9 @@ from tests.support.sites import SiteNetwork, ids
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+from waypost._protocol.commands import Apply
 from waypost._protocol.connection_string import connection_text
+from waypost._protocol.declarations import DeclaredNamespace
 from waypost._protocol.identities import Grants
 from waypost._protocol.trust_rules import TrustRule
 from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable
@@ -259,6 +262,32 @@ async def test_transport_calls_the_own_namespace(cluster: Cluster, name: str) ->
         await cluster.register("dev/ratings", "d", servers.ports[0])
         async with caller(name, waypost.Balancer(await cluster.client(address))) as call:
             assert (await call("GET", "http://ratings/")).status == 200
+
+
+@pytest.mark.parametrize("name", ["ratings", "ratings.b", "/mail"])
+async def test_grpc_channel_uses_the_namespace(tmp_path: Path, name: str) -> None:
+    async with SiteNetwork(tmp_path) as network, grpc_replicas() as servers:
+        a, b, _ = await network.pair()
+        site, service = (a, "mail") if name == "/mail" else (b, "staging/ratings")
+        await site.register(service, "r", host="127.0.0.1", port=servers.ports[0])
+        client = await network.client(f"{a.native_address}/staging")
+        await wait_until(lambda: client.service(name).records)
+
+        assert await call_grpc("aio", waypost.Balancer(client), "Post", name) == b"x"
+
+
+async def test_lane_is_inside_the_namespace() -> None:
+    async with (
+        running_server() as server,
+        waypost.connect(f"{server.native_address}/staging", cache_dir=None) as client,
+    ):
+        await server.registry.write([Apply("git", {}, {"staging": DeclaredNamespace(lanes=True)})])
+        mine = await client.register("ratings", port=1, host="127.0.0.1", id="r", lane="fix-42")
+
+        assert mine.instance.service == "staging/ratings~fix-42"
+        with waypost.lane("fix-42"):
+            async with client.service("ratings").call() as instance:
+                assert instance.id == "r"
 
 
 async def test_hook_registers_reports_and_rejects_by_its_full_name(cluster: Cluster) -> None:
