@@ -106,10 +106,9 @@ def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[No
     # All traffic is local, and third-party clients would send even that through a proxy.
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
-    for name in "WAYPOST_OVERRIDE", "WAYPOST_REGISTER":
-        os.environ.pop(name, None)
     # The demo has its own registry, in which every API must find the services under the same names.
-    os.environ.pop("WAYPOST_NAMESPACE", None)
+    for name in "WAYPOST_OVERRIDE", "WAYPOST_REGISTER", "WAYPOST_NAMESPACE", "WAYPOST_LANE":
+        os.environ.pop(name, None)
     screen = DemoScreen()
 
     async def play() -> None:
