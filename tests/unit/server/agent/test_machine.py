@@ -172,7 +172,7 @@ async def test_blocking_query_ends_when_its_client_leaves(server: LocalServer) -
 async def test_agent_is_no_open_resolver(
     server: LocalServer, client: str, may_recurse: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def echo(_: AgentListeners, request: AgentQuery, sender: str) -> AgentReply:
+    async def echo(_: AgentListeners, request: AgentQuery, *rest: object) -> AgentReply:
         return AgentReply(request.query)
 
     monkeypatch.setattr(AgentListeners, "answer_dns", echo)

@@ -508,13 +508,15 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
 ) -> None:
     answer, waiting = AgentListeners.answer_dns, list[bytes]()
 
-    async def hang(self: AgentListeners, request: wire.AgentQuery, sender: str) -> wire.AgentReply:
+    async def hang(
+        self: AgentListeners, request: wire.AgentQuery, sender: str, scope: None
+    ) -> wire.AgentReply:
         if b"invalid" in request.query:
             if not request.may_forward:
                 return wire.AgentReply(b"", needs_upstream=True)
             waiting.append(request.query)
             await asyncio.Event().wait()
-        return await answer(self, request, sender)
+        return await answer(self, request, sender, scope)
 
     monkeypatch.setattr(AgentListeners, "answer_dns", hang)
     monkeypatch.setattr("waypost._server.api.native.handler.TASKS_MAX", 2)
