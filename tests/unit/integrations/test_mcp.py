@@ -9,7 +9,12 @@ import pytest
 from aiohttp import test_utils, web
 
 import waypost
-from waypost._protocol.mcp_a2a.mcp_messages import DISCOVER, DISCOVER_HEADERS, EventParser
+from waypost._protocol.mcp_a2a.mcp_messages import (
+    DISCOVER,
+    DISCOVER_HEADERS,
+    SESSION_HEADER,
+    EventParser,
+)
 from waypost.integrations._inbound.mcp_server import OwnHosts
 
 URL = "http://tools/mcp"
@@ -62,6 +67,17 @@ async def test_follow_up_goes_to_the_same_replica(
     async with client_of(respond) as client:
         responses = [await client.post(URL, json={"id": 1, "method": "prompts/get"})]
         responses += [await client.post(URL, json=follow_up) for _ in range(2)]
+
+    assert len({response.headers["replica"] for response in responses}) == 1
+
+
+async def test_marked_and_unmarked_requests_share_a_session() -> None:
+    async with client_of(lambda _: web.json_response({}, headers={SESSION_HEADER: "s"})) as client:
+        with waypost.lane("absent"):
+            responses = [await client.post(URL, json={"id": 1, "method": "initialize"})]
+        for lane in "", "absent", "":
+            with waypost.lane(lane):
+                responses.append(await client.post(URL, json={}, headers={SESSION_HEADER: "s"}))
 
     assert len({response.headers["replica"] for response in responses}) == 1
 

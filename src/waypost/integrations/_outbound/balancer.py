@@ -175,7 +175,9 @@ class CallRouter(ServiceNames):
         _shared.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
+        state = {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
+        state.pop("own_lane", None)  # The copy may run in another process.
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
