@@ -4,6 +4,7 @@ from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.http import Http404, HttpRequest, JsonResponse
 from django.urls import path
+from release import VERSION
 
 PRODUCTS = {
     1: {"name": "Green tea", "cents": 450},
@@ -15,7 +16,10 @@ PRODUCTS = {
 def product(_request: HttpRequest, product_id: int) -> JsonResponse:
     if product_id not in PRODUCTS:
         raise Http404
-    return JsonResponse(PRODUCTS[product_id])
+    found = PRODUCTS[product_id]
+    if VERSION == "half-price":  # This is the change that the tutorial tests in a lane.
+        found = found | {"cents": found["cents"] // 2}
+    return JsonResponse(found)
 
 
 urlpatterns = [path("products/<int:product_id>", product)]

@@ -1,4 +1,4 @@
-"""The settings that a deployment gives each process. Waypost itself reads only ``$WAYPOST``."""
+"""The settings that a deployment gives each process. Waypost does not read these variables."""
 
 import os
 

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from pathlib import Path
 
 import click
@@ -25,15 +26,6 @@ SERVICES = {
     "catalog": "gunicorn catalog:app",
     "payments": "payments",
     "receipts": "celery --app receipts worker --pool solo --without-mingle --without-gossip",
-}
-GRANTS = {
-    "admin": "--admin",
-    "customers": "--resolve storefront",
-    "gateway": "--resolve storefront",
-    "storefront": "--register storefront --resolve catalog --resolve payments",
-    "catalog": "--register catalog",
-    "payments": "--register payments",
-    "receipts": "--register receipts --resolve catalog",
 }
 FIRST_INSTANCES = ["storefront", "catalog", "catalog", "payments", "payments", "receipts"]
 NODE_READY = '"event": "ready"'
@@ -59,22 +51,24 @@ def start_node(name: str) -> None:
 
 
 def start_cluster() -> None:
-    """Start three nodes, and give each service a token that allows only its own calls."""
+    """Start three nodes, apply the configuration, and create a token for each identity."""
     (RUN / "secret").write_text(waypost("cluster secret"))
     for node in NODES:
         start_node(node)
     processes.wait_for_all(list(NODES), NODE_READY)
-    for identity, grants in GRANTS.items():
-        connection = waypost(f"allow {identity} {grants} --data-dir .run/node-a")
+    waypost("apply waypost.toml --data-dir .run/node-a")
+    for identity in tomllib.loads((HERE / "waypost.toml").read_text())["identities"]:
+        connection = waypost(f"rotate {identity} --data-dir .run/node-a")
         (RUN / f"{identity}.waypost").write_text(connection)
 
 
-def start_instance(service: str, version: str) -> str:
+def start_instance(service: str, version: str, lane: str = "") -> str:
     name = f"{service}-{len(processes.names(service)) + 1}"
     processes.start(
         name,
         SERVICES[service],
-        WAYPOST=f"@{RUN / service}.waypost",
+        WAYPOST=f"@{RUN}/{'developer' if lane else service}.waypost",
+        WAYPOST_LANE=lane,
         SHOP_INSTANCE=name,
         SHOP_VERSION=version,
     )
@@ -198,7 +192,10 @@ def up() -> None:
 @shop.command()
 @click.argument("name", type=click.Choice([*SERVICES, *NODES, "gateway"]))
 @click.option("--version", default="1.0", help="The version of the service.")
-def start(name: str, version: str) -> None:
+@click.option(
+    "--lane", default="", help="Start the catalog in this lane, as a developer."
+)
+def start(name: str, version: str, lane: str) -> None:
     """Start another instance of a service, restart a node, or start the gateway."""
     if name in NODES:
         earlier_starts = processes.log(name).count(NODE_READY)
@@ -207,7 +204,7 @@ def start(name: str, version: str) -> None:
     elif name == "gateway":
         start_gateway()
     else:
-        name = start_instance(name, version)
+        name = start_instance(name, version, lane)
         processes.wait_for_output(name, REGISTERED)
     print(f"Started {name}.")
 

@@ -126,6 +126,9 @@ def test_tutorial_loses_no_order(shop: Path, terminal: Shell) -> None:
     output = terminal.follow(steps)
 
     assert len(json.loads(output["waypost cluster status"])["members"]) == 3
+    orders = [text for command, text in output.items() if command.startswith("curl")]
+    assert [json.loads(text)["cents"] for text in orders] == [450, 225]
+    assert '"state":"completed"' in output["waypost rollout status catalog --wait"]
     assert "connection lost" in output["waypost history catalog"]
     assert re.search(r"Orders: \d{3,} placed, 0 failed", output["shop status"])
     assert "receipts-1" in output["shop status"]
