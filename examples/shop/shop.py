@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import json
 import os
 import shlex
 import shutil
@@ -226,6 +227,13 @@ def crash(name: str) -> None:
     require_running(name)
     processes.kill(name)
     print(f"Killed {name}.")
+
+
+@shop.command()
+def url() -> None:
+    """Print the URL of a storefront."""
+    instance = json.loads(waypost("resolve storefront --one"))["instance"]
+    print(f"http://{instance['host']}:{instance['port']}")
 
 
 @shop.command()
