@@ -57,8 +57,8 @@ def start_cluster() -> None:
     for node in NODES:
         start_node(node)
     processes.wait_for_all(list(NODES), NODE_READY)
-    waypost("apply waypost.toml --data-dir .run/node-a")
-    for identity in tomllib.loads((HERE / "waypost.toml").read_text())["identities"]:
+    waypost("apply shop.toml --data-dir .run/node-a")
+    for identity in tomllib.loads((HERE / "shop.toml").read_text())["identities"]:
         connection = waypost(f"rotate {identity} --data-dir .run/node-a")
         (RUN / f"{identity}.waypost").write_text(connection)
 
@@ -193,9 +193,7 @@ def up() -> None:
 @shop.command()
 @click.argument("name", type=click.Choice([*SERVICES, *NODES, "gateway"]))
 @click.option("--version", default="1.0", help="The version of the service.")
-@click.option(
-    "--lane", default="", help="Start the catalog in this lane, as a developer."
-)
+@click.option("--lane", default="", help="Start the catalog in this lane, as a developer.")
 def start(name: str, version: str, lane: str) -> None:
     """Start another instance of a service, restart a node, or start the gateway."""
     if name in NODES:
