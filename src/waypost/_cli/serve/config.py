@@ -16,6 +16,7 @@ import click
 from waypost.errors import did_you_mean
 
 FILE: Final = Path("waypost.toml")
+_DECLARATIONS: Final = ("services", "namespaces", "identities", "trust")
 
 
 def configurable(command: click.Command) -> click.Command:
@@ -65,6 +66,11 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
     context.default_map = {}
     for key, value in given.items():
         option = options.get(key.replace("_", "-"))
+        if option is None and key in _DECLARATIONS:
+            raise click.BadParameter(
+                f"{path} has [{key}], which is for 'waypost apply', but a node reads its options "
+                "from that file. Give the file another name."
+            )
         if option is None:
             raise click.BadParameter(
                 f"Unknown option {key!r} in {path}.{did_you_mean(key, options)}"
