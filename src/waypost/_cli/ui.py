@@ -108,7 +108,7 @@ class RegistryHttp:
         """
         host, port, tls = self._node
         # The second header tells the node that names are complete, whatever the token's namespace.
-        headers = {"Connection": "close", "X-Waypost-Console": "1"}
+        headers = {"Connection": "close", "X-Waypost-Console": "proxy"}
         if self._token and (tls is not None or is_loopback(host)):
             headers["Authorization"] = f"Bearer {self._token}"
         connection = http.client.HTTPConnection(host, port, timeout=_TIMEOUT_S)

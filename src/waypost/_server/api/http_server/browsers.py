@@ -9,7 +9,10 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost.errors import WaypostError
 
 CONSOLE_HEADER: Final = "x-waypost-console"
-"""The header that the console adds to its requests. Pages of other origins cannot send it."""
+"""The header that the console adds to its requests. Pages of other origins cannot send it.
+
+The proxy of ``waypost ui`` sends the value "proxy". It forwards no cookie, so it cannot log in.
+"""
 _NAVIGATION: Final = "text/html,application/xhtml+xml"
 """The start of the Accept header of a page load. Java's HTTP client also lists text/html first."""
 

@@ -147,7 +147,7 @@ def _login_refusal(features: Features, request: Request) -> str:
             "proxy provides HTTPS, let it set X-Forwarded-Proto, and start the node with "
             "--proxy-from."
         )
-    if CONSOLE_HEADER not in request.headers:
+    if request.headers.get(CONSOLE_HEADER) in (None, "proxy"):
         return (
             "Only the console on a node's own port can log in. For 'waypost ui', set $WAYPOST to "
             "a connection string with a valid token, and run it again."
