@@ -26,6 +26,7 @@ ELSEWHERE = {
     "Configure a node": "tests/system/operations/test_deploy_files.py",
     "Damaged files": "tests/unit/server/cluster/test_damaged_files.py",
     "Install Waypost": "tests/dist.py",
+    "Know when a service is missing": "tests/unit/server/features/diagnostics/test_missing.py",
     "Loggers": "tests/unit/test_loggers.py",
     "Read the health signals": "tests/system/operations/test_alerts.py",
     "Roll back": "tests/system/processes/test_upgrade.py",
