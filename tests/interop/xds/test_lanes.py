@@ -7,7 +7,15 @@ import pytest
 
 from tests.interop.xds.single_node import Make, Node
 from tests.interop.xds.test_splits import KINDS, under_load
-from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller, DocumentedEnvoy
+from tests.support.clients.xds.programs import (
+    GRPC_CLIENTS,
+    Caller,
+    DocumentedEnvoy,
+    Envoy,
+    python_client,
+)
+from tests.support.clients.xds.providers import Provider
+from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
 from waypost._protocol.commands import Apply, Deregister
@@ -112,3 +120,30 @@ def test_envoy_reports_all_marked_calls_apart(node: Node, tmp_path: Path) -> Non
         poll_until(lambda: counted(is_marked=True) + counted(is_marked=False) == 7, lambda: rows)
 
     assert counted(is_marked=False) == 2
+
+
+def test_developer_reaches_a_lane_by_short_names_through_an_agent(tmp_path: Path) -> None:
+    with SecuredCluster(tmp_path) as cluster:
+        ordinary, changed = Provider("a"), Provider("b")
+        cluster.callback(ordinary.stop)
+        cluster.callback(changed.stop)
+        (file := tmp_path / "lanes.toml").write_text("[namespaces.staging]\nlanes = true\n")
+        cluster.run("apply", str(file))
+        developer = cluster.allow("ann", "--namespace", "staging", "--lanes", "*")
+        cluster.register("staging/rpc", "a", ordinary.grpc_port)
+        cluster.register("staging/web", "a", ordinary.http_port)
+        xds = [cluster.start_agent("machine", cluster.shop, "--namespace", "staging")["xds"]]
+        clients: list[tuple[str, int, Caller]] = [
+            ("rpc", changed.grpc_port, python_client(tmp_path / "grpcio", xds, "xds:///rpc")),
+            ("web", changed.http_port, Envoy(tmp_path / "envoy", xds, "web", "DELTA_GRPC")),
+        ]
+
+        def check(name: str, port: int, caller: Caller) -> None:
+            poll_until(lambda: caller.call(1, MARK) == {"a": 1}, caller.log)
+            where = "--lane", "fix-4", "--host", "127.0.0.1", "--port", str(port), "--ttl", "0"
+            assert cluster.cli.run("register", name, *where, server=developer).code == 0
+            poll_until(lambda: caller.call(1, MARK) == {"b": 1}, caller.log)
+            assert caller.call(10) == {"a": 10}
+
+        for name, port, caller in clients:
+            check(name, port, cluster.enter_context(caller))
