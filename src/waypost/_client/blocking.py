@@ -234,9 +234,6 @@ class BlockingWatch(_Living[ChangeQueue]):
     falls far behind receives only the net changes. Iteration ends when the watch is closed, and can
     raise the same errors as ``ready``.
 
-    ``pick`` and ``call`` follow the current lane (see ``waypost.lane``), but the caller must send
-    the mark to the instance. ``records`` and ``instances`` list only the ordinary instances.
-
     Iterate from one thread only. In a forked child, the watch restarts with the existing instances.
     """
 

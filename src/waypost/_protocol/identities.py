@@ -4,7 +4,8 @@ The registry stores only the SHA-256 hash of a token. A token has at least 120 r
 cannot be recovered from its hash, and failed attempts need no rate limit.
 
 Grants refer to services by their canonical catalog names. A pattern that ends in ``*`` matches
-every name with that prefix.
+every name with that prefix. A leading slash exempts a pattern from the default namespace, so ``/*``
+matches the services of all namespaces.
 """
 
 import re
@@ -180,15 +181,18 @@ def covers(patterns: Collection[str], name: str) -> bool:
 
 def covers_service(patterns: Collection[str], name: str) -> bool:
     """Return True if any of the patterns matches a service. A service includes its lanes."""
-    return (
-        covers(patterns, name)
-        or covers(patterns, f"/{name}")
-        or (is_lane(name) and _names(patterns, split_lane(name)[0]))
-    )
+    if name in patterns or covers_all_services(patterns, name) or f"/{name}" in patterns:
+        return True
+    service, lane = split_lane(name)
+    return bool(lane) and (service in patterns or f"/{service}" in patterns)
 
 
-def _names(patterns: Collection[str], service: str) -> bool:
-    return service in patterns or f"/{service}" in patterns
+def covers_all_services(patterns: Collection[str], beginning: str = "") -> bool:
+    """Return True if one of the patterns matches every service with the given prefix."""
+    for pattern in patterns:
+        if pattern.endswith("*") and beginning.startswith(pattern[:-1].removeprefix("/")):
+            return True
+    return False
 
 
 def may_register(grants: Grants, name: str) -> bool:

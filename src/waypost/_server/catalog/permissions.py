@@ -52,6 +52,7 @@ from waypost._protocol.identities import (
     Identity,
     covers,
     covers_all,
+    covers_all_services,
     covers_service,
     may_register,
 )
@@ -260,8 +261,9 @@ def _may_override(identity: Identity, command: Override) -> bool:
     if not meta:
         return _may_change(grants, command.service)
     # These keys can publish the instance under another name, which depends on the provider's keys.
-    may_rename = any(key in _ALIASES or _MCP_KEY.fullmatch(key) for key in meta)
-    return covers_all(grants.register, "") if may_rename else may_register(grants, command.service)
+    if any(key in _ALIASES or _MCP_KEY.fullmatch(key) for key in meta):
+        return covers_all_services(grants.register)
+    return may_register(grants, command.service)
 
 
 def may_declare(grants: Grants, key: EntryKey) -> bool:
@@ -270,7 +272,7 @@ def may_declare(grants: Grants, key: EntryKey) -> bool:
     return (
         grants.admin
         or (kind == "services" and covers_service(grants.operate, name))
-        or (kind == "namespaces" and covers_all(grants.operate, f"{name}/"))
+        or (kind == "namespaces" and covers_all_services(grants.operate, f"{name}/"))
     )
 
 
@@ -348,7 +350,7 @@ def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportChe
 
 def _may_change_node(grants: Grants, node: NodeName) -> bool:
     # A node affects every service on it, so only its agent needs no grant for all services.
-    return covers(grants.agent, node) or covers_all(grants.operate, "")
+    return covers(grants.agent, node) or covers_all_services(grants.operate)
 
 
 def _may_mirror(identity: Identity, command: Command) -> bool:
@@ -364,7 +366,7 @@ def _mirrored(command: Command | Operation) -> list[ServiceName]:
 
 
 def _may_operate_all(identity: Identity, _: object) -> bool:
-    return covers_all(identity.grants.operate, "")
+    return covers_all_services(identity.grants.operate)
 
 
 def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck) -> bool:
@@ -376,7 +378,7 @@ def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck)
     """
     grants = identity.grants
     is_open = operation.verb == "get" and not isinstance(operation, OnCheck)
-    return covers_all(grants.resolve if is_open else grants.operate, "")
+    return covers_all_services(grants.resolve if is_open else grants.operate)
 
 
 # Keys

@@ -149,6 +149,19 @@ async def test_token_cannot_leave_its_namespace_by_default(node: Node) -> None:
         assert response.status_code == 403, other
 
 
+@pytest.mark.parametrize(("pattern", "status"), [("*", 403), ("/*", 200)])
+async def test_only_a_leading_slash_grants_all_services(
+    node: Node, pattern: str, status: int
+) -> None:
+    token = await allow(node.server, "ops", namespace="staging", operate=(pattern,))
+    machine = {"Node": "m", "Address": "127.1.0.1"}
+    body = [{"Node": {"Verb": "set", "Node": machine}}]
+
+    response = await node.server.client.put("/v1/txn", headers=bearer(token), json=body)
+
+    assert response.status_code == status, response.text
+
+
 async def test_opening_the_registry_keeps_the_namespaces(node: Node) -> None:
     await administer(node.server, "open", anyway=True)
 
