@@ -138,6 +138,29 @@ async def test_registrations_go_to_the_namespace(node: Node) -> None:
     assert {f"staging/{each}" for each in added} < set(node.server.node.catalog.service_names())
 
 
+@pytest.mark.parametrize("address", ["shop", "Shop-Vip", "shop.example.net:7001"])
+async def test_vip_address_belongs_to_the_namespace(node: Node, address: str) -> None:
+    """Spring Cloud Netflix sends the application's name as both addresses."""
+    for name in "staging", "prod":
+        instance = {
+            "app": "SHOP",
+            "instanceId": "a",
+            "hostName": HOSTS[name],
+            "ipAddr": HOSTS[name],
+            "dataCenterInfo": {"name": "MyOwn"},
+            "vipAddress": f"{address},other",
+            "secureVipAddress": address,
+        }
+        await node.send(name, "/eureka/apps/SHOP", "POST", {"instance": instance})
+
+    for name in "staging", "prod":
+        shown = (await node.send(name, "/eureka/apps/SHOP/a")).json()["instance"]
+        assert shown["vipAddress"] == f"{address},other"
+        for kind in "vips", "svips":
+            assert await node.environments_in(name, f"/eureka/{kind}/{address}") == [name]
+    assert await node.environments_in("", f"/eureka/vips/{address}") == []
+
+
 async def test_token_cannot_leave_its_namespace_by_default(node: Node) -> None:
     headers = bearer(await allow(node.server, "web", namespace="staging"))
 

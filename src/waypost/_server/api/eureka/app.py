@@ -34,6 +34,7 @@ from waypost._server.api.eureka.catalog_view import (
     is_worth_packing,
     pack,
 )
+from waypost._server.api.eureka.vip_addresses import full_address, with_addresses
 from waypost._server.api.eureka.xml import parse
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import BodyTooLarge, NotSupported, UnknownRoute
@@ -210,6 +211,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
                 f"Mismatched appName, expecting {app.upper()!r} but was {info.app!r}", field="app"
             )
         instance = msgspec.structs.replace(instance_of(info), service=_service_of(request, app))
+        instance = with_addresses(instance, full_address, request.namespace)
         await self.reads.make_fresh(_LATEST)
         # The lock does not order registrations at different nodes. If the older one wins there, the
         # client's next heartbeat has a newer timestamp, and makes the client register again.

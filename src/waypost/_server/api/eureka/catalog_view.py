@@ -32,12 +32,17 @@ from msgspec.structs import replace
 
 from waypost._protocol.commands import Deregister
 from waypost._protocol.preference import Preference
+from waypost._server.api.eureka.vip_addresses import (
+    addresses_of,
+    full_address,
+    short_address,
+    with_addresses,
+)
 from waypost._server.api.eureka.xml import element
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.rows import pack as pack_row
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.interop.eureka.bodies import (
-    PREFIX,
     Action,
     InstanceInfo,
     Status,
@@ -252,7 +257,7 @@ class CatalogView:
             whole._by_id if whole else [InstanceIndex(each, _id_of) for each in sites]
         )
         self._by_address: list[InstanceIndex[str]] = (
-            whole._by_address if whole else [InstanceIndex(each, _addresses_of) for each in sites]
+            whole._by_address if whole else [InstanceIndex(each, addresses_of) for each in sites]
         )
         self._reads = reads.across_sites(regions)
         self._variants = {(regions, namespace): self}
@@ -391,7 +396,7 @@ class CatalogView:
             Counter[Status](),
             list[list[bytes]](),
         )
-        names = set(await _services(self._by_address, address))
+        names = set(await _services(self._by_address, full_address(address, self._namespace)))
         # Instances registered through other APIs use their service name as the VIP address.
         names |= {full_name(each, self._namespace) for each in (written_name(address), address)}
         async for _, shown in self._each(sorted(filter(self._reads.catalog.shows, names))):
@@ -470,8 +475,9 @@ class CatalogView:
     def _info(self, record: Record, *, is_resolvable: bool) -> InstanceInfo:
         catalog, shown = self._reads.catalog, record
         if self._is_short(service := record.instance.service):
-            name = short_name(service, self._namespace)
-            shown = replace(record, instance=replace(record.instance, service=name))
+            instance = replace(record.instance, service=short_name(service, self._namespace))
+            instance = with_addresses(instance, short_address, self._namespace)
+            shown = replace(record, instance=instance)
         return info_of_record(
             shown,
             status=status_of(record, is_resolvable=is_resolvable),
@@ -486,12 +492,6 @@ async def _services(indexes: list[InstanceIndex[str]], key: str) -> list[Service
 
 def _id_of(record: Record) -> list[InstanceId]:
     return [record.instance.id]
-
-
-def _addresses_of(record: Record) -> list[str]:
-    meta = record.instance.meta
-    texts = (meta.get(PREFIX + field) for field in ("vipAddress", "secureVipAddress"))
-    return [address for text in texts if text for address in text.split(",")]
 
 
 async def _latest(
