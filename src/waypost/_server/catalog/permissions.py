@@ -64,6 +64,8 @@ from waypost.model import (
     Instance,
     ServiceName,
     lane_name,
+    namespace_of,
+    qualified,
     split_lane,
     validate_service,
     written_name,
@@ -245,7 +247,10 @@ def _may_register(identity: Identity, command: Register) -> bool:
         may_register(grants, instance.service)
         and (
             _RENAMING_KEYS.isdisjoint(instance.meta)
-            or all(may_register(grants, _in_lane(alias, lane)) for alias in _aliases(instance))
+            or all(
+                may_register(grants, _in_lane(alias, lane))
+                for alias in _aliases(instance, grants.namespace)
+            )
         )
         and (not command.session or _may_use_session(identity, command.session))
     )
@@ -282,7 +287,7 @@ def _may_apply(identity: Identity, command: Apply) -> bool:
     return bool(grants.operate) and all(may_declare(grants, key) for key in command.entries())
 
 
-def _aliases(instance: Instance) -> list[str]:
+def _aliases(instance: Instance, namespace: str = "") -> list[str]:
     texts = [instance.meta.get(key, "") for key in _ALIASES]
     # Eureka clients compare addresses in uppercase, and "orders.team-a" refers to team-a/orders.
     names = [written_name(name.strip()) for name in ",".join(texts).upper().lower().split(",")]
@@ -292,20 +297,24 @@ def _aliases(instance: Instance) -> list[str]:
         # Ignore an invalid description. It is never served to clients, so its name cannot act as an
         # alias.
         with suppress(Invalid):
-            names.append(
-                mcp_alias(split_lane(instance.service)[0], read_description("mcp", text).name)
-            )
+            server_name = read_description("mcp", text).name
+            names.append(mcp_alias(split_lane(instance.service)[0], server_name, namespace))
     return list(filter(None, names))
 
 
-def mcp_alias(service: ServiceName, server_name: str) -> ServiceName:
-    """Return the service that an identity must be allowed to register to use an MCP server name."""
+def mcp_alias(service: ServiceName, server_name: str, namespace: str) -> ServiceName:
+    """Return the service that an identity must be allowed to register to use an MCP server name.
+
+    ``namespace`` is the default namespace of the provider or the client. It applies to the names
+    of the services in it, so that each environment can publish the same description.
+    """
     name = server_name.lower()
     # The name may be the service name with a domain prefix, such as com.example.team-a/clock for
     # the service team-a/clock.
     if "/" in service and name.split(".", 2)[2:] == [service]:
         return service
-    return validate_service(name.partition("/")[2])
+    alias = validate_service(name.partition("/")[2])
+    return qualified(alias, namespace) if namespace_of(service) == namespace else alias
 
 
 def _may_use_session(identity: Identity, session: str) -> bool:

@@ -90,7 +90,7 @@ class ArdApi(DirectoryApi):
 
     async def _entries(self, request: Request) -> AsyncIterator[Card]:
         origin = origin_of(request)
-        async for latest, *_ in self.directory.all(self.reads.catalog.shows):
+        async for latest, *_ in self.directory.all(self.reads.catalog.shows, request.namespace):
             if latest.is_listed:
                 yield ard_entry(latest, origin, self.directory.domain)
 

@@ -11,7 +11,9 @@ from waypost._server.api.mcp_a2a.cards import SERVER_CARD, agent_card, server_ca
 from waypost._server.api.mcp_a2a.directory import Directory
 from waypost._server.api.mcp_a2a.listings import Listing
 from waypost._server.api.mcp_a2a.mcp_registry_api import NAME_PATTERN
+from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
+from waypost.model import dotted_name
 
 
 class CardsApi(DirectoryApi):
@@ -39,14 +41,19 @@ class CardsApi(DirectoryApi):
         return JsonRpc().failure(message)
 
     async def _server_card(self, request: Request, name: str, version: str = "latest") -> Response:
-        return document(request, server_card(await self._find("mcp", name, version)), SERVER_CARD)
+        listing = await self._find(request, "mcp", name, version)
+        return document(request, server_card(listing), SERVER_CARD)
 
     async def _agent_card(self, request: Request, agent: str) -> Response:
-        return document(request, agent_card(await self._find("a2a", agent.lower(), "latest")))
+        name = dotted_name(full_name(agent.lower(), request.namespace))
+        return document(request, agent_card(await self._find(request, "a2a", name, "latest")))
 
-    async def _find(self, protocol: DescriptionKind, name: str, version: str) -> Listing:
+    async def _find(
+        self, request: Request, protocol: DescriptionKind, name: str, version: str
+    ) -> Listing:
         await self.directory.catch_up()
-        for listing in self.directory.versions(protocol, name, self.reads.catalog.shows):
+        shows = self.reads.catalog.shows
+        for listing in self.directory.versions(protocol, name, shows, request.namespace):
             if listing.is_listed and version in ("latest", listing.key.version):
                 return listing
         raise UnknownRoute(f"{name[:200]!r} is not listed. See GET /agents for the live entries.")

@@ -5,6 +5,9 @@ find out when entries appeared and disappeared, even before this node started. I
 relevant services with the catalog, so a response is never older than the catalog.
 
 An entry is listed while at least one replica is pickable and passes its MCP or A2A health check.
+
+For a client with a default namespace, lists have only that namespace. Such a client finds another
+service only by a name that includes the service's namespace.
 """
 
 import asyncio
@@ -20,9 +23,10 @@ from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, Listing
 from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
+from waypost._server.registry.namespaces import Namespace, is_listed
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
-from waypost.model import Change, Record, Revision, ServiceName, is_pickable
+from waypost.model import Change, Record, Revision, ServiceName, is_pickable, namespace_of
 
 DELETED_MAX: Final = 2_048
 """The maximum number of removed entries to retain.
@@ -52,7 +56,7 @@ class Directory:
         reads.on_removal(self._by_service, self._compare)
 
     async def all(
-        self, shows: Shows, start: tuple[str, str] = ("", "")
+        self, shows: Shows, namespace: Namespace, start: tuple[str, str] = ("", "")
     ) -> AsyncIterator[list[Listing]]:
         """Yield the listings of each MCP server or A2A agent, in order of protocol and name.
 
@@ -60,10 +64,13 @@ class Directory:
         """
         await self.catch_up()
         async for name in cooperatively(sorted(each for each in self._by_name if each >= start)):
-            if found := self.versions(*name, shows):
+            versions = self.versions(*name, shows, namespace)
+            if found := [each for each in versions if is_listed(each.key.service, namespace)]:
                 yield found
 
-    def versions(self, protocol: DescriptionKind, name: str, shows: Shows) -> list[Listing]:
+    def versions(
+        self, protocol: DescriptionKind, name: str, shows: Shows, namespace: Namespace
+    ) -> list[Listing]:
         """Return the listings of the named MCP server or A2A agent.
 
         ``shows`` returns True for the services that the client may see. Listings of other services
@@ -73,7 +80,9 @@ class Directory:
         for service in {key.service for key in self._by_name.get((protocol, name), ())}:
             self._compare(service)
         listings = self._by_name.get((protocol, name), {}).values()
-        known = [each for each in listings if each.published_ms and self._is_permitted(each)]
+        known = [
+            each for each in listings if each.published_ms and self._is_permitted(each, namespace)
+        ]
         running = {each.key.service for each in known if each.replicas}
         if len(running) > 1 and self._reads.catalog.mode != "open":
             # Only list the service that published the name first. Otherwise, another service could
@@ -85,19 +94,23 @@ class Directory:
         shown = [each for each in known if shows(each.key.service)]
         return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
 
-    def _is_permitted(self, listing: Listing) -> bool:
-        """Return True if the owners of an MCP server's replicas may use the server's name.
+    def _is_permitted(self, listing: Listing, namespace: Namespace) -> bool:
+        """Return True if an MCP server's replicas may use its name in a client's namespace.
 
         The node that accepts a registration checks the name only if it can parse the description,
         and a later release may parse more descriptions, so the name is checked again here.
         """
         key, catalog = listing.key, self._reads.catalog
+        if key.protocol != "mcp":
+            return True
+        alias = mcp_alias(key.service, key.name, namespace.name)
+        if alias == key.service:  # A short name never falls back to a service without a namespace.
+            return not namespace or bool(namespace_of(alias))
         # Without a description, the server is named after its service.
         records = [each.record for each in listing.replicas if "mcp-0" in each.record.instance.meta]
-        if key.protocol != "mcp" or not records:
-            return True
-        alias = mcp_alias(key.service, key.name)
-        return alias == key.service or all(catalog.owner_may_register(r, alias) for r in records)
+        return is_listed(key.service, namespace) and all(
+            catalog.owner_may_register(record, alias) for record in records
+        )
 
     async def catch_up(self) -> None:
         """Update the directory with the catalog changes made since the previous request."""

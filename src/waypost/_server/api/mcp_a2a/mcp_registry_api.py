@@ -121,7 +121,8 @@ class McpRegistryApi(DirectoryApi):
         with_deleted = "updated_since" in params or _includes_deleted(request)
         search, version = params.get("search", "").lower(), params.get("version", "")
         found: list[_ServerVersion] = []
-        async for listings in self.directory.all(self.reads.catalog.shows, ("mcp", after[0])):
+        shows, start = self.reads.catalog.shows, ("mcp", after[0])
+        async for listings in self.directory.all(shows, request.namespace, start):
             if len(found) > limit:
                 break
             if search in listings[0].key.name.lower():
@@ -141,7 +142,7 @@ class McpRegistryApi(DirectoryApi):
 
     async def _find(self, request: Request, name: str, version: str) -> list[_ServerVersion]:
         await self.directory.catch_up()
-        listings = self.directory.versions("mcp", name, self.reads.catalog.shows)
+        listings = self.directory.versions("mcp", name, self.reads.catalog.shows, request.namespace)
         versions = _versions_of(listings, with_deleted=_includes_deleted(request))
         found = [each for each in versions if each.is_called(version)]
         if not found:

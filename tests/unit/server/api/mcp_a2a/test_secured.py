@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.support.mcp_replicas import CLOCK, Scenario
+from tests.support.mcp_replicas import AGENT_CARD, CLOCK, Scenario
+from tests.support.secured import allow, bearer
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
 from waypost._server.catalog import permissions
@@ -94,3 +95,24 @@ async def test_second_service_cannot_take_over_a_listed_name(
 
     scenario.server.client.headers["authorization"] = f"Bearer {TOKENS['ann']}"
     assert await scenario.urls("com.bank/sky") == [f"{first.origin}/mcp"]
+
+
+async def test_each_namespace_has_its_own_server_of_a_name(scenario: Scenario) -> None:
+    await secure(scenario)
+    headers, urls = scenario.server.client.headers, {"": f"{scenario.replicas[0].origin}/mcp"}
+    tokens = {"": TOKENS["ann"]}
+    for name in "staging", "prod":
+        tokens[name] = await allow(
+            scenario.server, name, namespace=name, register=("*",), resolve=("/*",)
+        )
+        headers.update(bearer(tokens[name]))
+        replica = await scenario.add(f"{name}/clock", name="com.example/clock", version="9")
+        urls[name] = f"{replica.origin}/mcp"
+    await scenario.request("/mcp/com.example/sky/server-card", 404)
+    agent = await scenario.add("prod/planner", body={"a2a": AGENT_CARD})
+    assert agent.origin in (await scenario.request("/a2a/planner/.well-known/agent-card.json")).text
+
+    for name, token in tokens.items():
+        headers.update(bearer(token))
+        assert await scenario.urls() == [urls[name]]
+        assert await scenario.listed() == (["clock 9"] if name else ["clock 1.0.0", "sky 1.0.0"])
