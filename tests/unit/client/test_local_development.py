@@ -18,6 +18,7 @@ from tests.support.webhooks import SECRET, receiving
 from tests.unit.integrations.test_readiness import is_ready, server
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost.errors import Invalid
+from waypost.integrations._inbound import target_check
 
 TOKEN = token_of(bytes(range(32)))
 
@@ -141,6 +142,17 @@ async def test_hook_is_ready_without_registering(
         await wait_until(lambda: "orders is not registered, because" in caplog.text)
         await wait_until(is_ready)
         assert not node.node.catalog.service_names()
+
+
+async def test_unregistered_hook_in_a_lane_accepts_the_calls_to_an_override(
+    node: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(target_check, "_hooks", set())
+    monkeypatch.setenv("WAYPOST_REGISTER", "0")
+
+    async with server(connection_string_for(node), lane="fix-42"):
+        assert not target_check.rejected_target("orders~fix-42", "staging/orders@localhost:9", 9)
+        assert target_check.rejected_target("orders~fix-42", "staging/ratings@localhost:9", 9)
 
 
 def test_register_command_only_runs_its_program(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -223,6 +223,7 @@ class ServerRegistration:
 
         required.discard(self._readiness)  # It may belong to the process that forked this one.
         self._readiness = Readiness()
+        self._hooked.is_registered = options.needs_registration
         if options.needs_registration:
             required.add(self._readiness)
         self._stopping, self._registration = Flag(), None

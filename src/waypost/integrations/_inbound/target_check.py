@@ -22,7 +22,7 @@ from waypost._client.own_host import may_be_local
 from waypost.errors import Invalid
 from waypost.integrations._call_target import REJECTED_HEADER
 from waypost.integrations._inbound.own_address import Listening
-from waypost.model import namespace_of, qualified, validate_service
+from waypost.model import namespace_of, qualified, split_lane, validate_service
 
 REJECTION: Final = "The call was meant for another service. Send it to another instance."
 DISCARDED_BYTES_MAX: Final = 64 << 20
@@ -38,12 +38,15 @@ class HookedService:
 
     Attributes:
         socket: The address that the server listens on, once the hook has found it.
+        is_registered: False if only overrides and static lists lead to the server. They name
+            the service without a lane.
     """
 
     def __init__(self, service: str, host: str | None, port: int | None) -> None:
         """Record a hook, with the host and port that the user has set, if any."""
         self.service, self._host, self._port = service, host, port
         self._full_name = ""
+        self.is_registered = True
         self._started_s = self._stopped_s = inf
         self.socket: Listening | None = None
         _hooks.add(self)
@@ -54,7 +57,8 @@ class HookedService:
 
     def has_name(self, service: str) -> bool:
         """Return True if a full name is this hook's, or may turn out to be."""
-        return service == (self._full_name or qualified(self.service, namespace_of(service)))
+        name = self._full_name or qualified(self.service, namespace_of(service))
+        return service == name or (not self.is_registered and service == split_lane(name)[0])
 
     def note_start(self) -> None:
         """Record that the hook has begun to register its server."""
