@@ -63,9 +63,13 @@ async def deploy(server: Server, service: str) -> None:
 
 
 @contextlib.asynccontextmanager
-async def good_calls(server: Server, service: str, identity: str = "shop") -> AsyncIterator[None]:
+async def good_calls(
+    server: Server, service: str, identity: str = "shop", versions: str = "12"
+) -> AsyncIterator[None]:
     """Keep reporting successful calls to the instances of ``deploy``."""
-    rows = [InstanceCounts(f"i{version}", version, Counts(100, 0, {9: 100})) for version in "12"]
+    rows = [
+        InstanceCounts(f"i{version}", version, Counts(100, 0, {9: 100})) for version in versions
+    ]
 
     async def report() -> None:
         while True:

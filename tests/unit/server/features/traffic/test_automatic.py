@@ -124,7 +124,7 @@ async def test_split_does_not_restart_a_failed_version_but_an_operator_can(web: 
         assert (await registry.start_rollout("web", "2")).shares["2"] == 10
 
 
-async def test_rolling_update_leaves_the_next_version_without_calls(web: Web) -> None:
+async def test_version_after_a_rolling_update_is_rolled_out(web: Web) -> None:
     await web.declare(stall_timeout_ms=1_000)
     await web.start("2")
     await web.notified("started", "2")
@@ -136,6 +136,9 @@ async def test_rolling_update_leaves_the_next_version_without_calls(web: Web) ->
     await web.notified("started", "3")
 
     assert web.rule.shares == {"1": 0, "2": 90, "3": 10}
+    async with good_calls(web.server, "web", "ci", versions="23"):
+        await web.notified("completed", "3")
+    assert web.rule.shares == {"1": 0, "2": 0, "3": 100}
 
 
 async def test_version_that_has_run_alone_regains_the_share(

@@ -123,6 +123,7 @@ def test_rollout_does_not_complete_without_the_old_version() -> None:
 
     assert run.outcome() == "rolled_back"
     assert "old version has no healthy instance" in run.rollout.why
+    assert "new version still gets the calls" in run.status.warning
 
 
 def test_rollout_waits_while_both_versions_fail_every_call() -> None:

@@ -108,7 +108,7 @@ async def test_each_step_is_checked_at_once_and_reported(
     assert [(body["step"], body["shares"]["2"]) for body in check.bodies] == [(0, 10), (1, 50)]
     assert hook.events == ["started", "step", "completed"]
     assert hook.bodies[1]["text"] == (
-        "The rollout of web 2 has begun a step. The version has 50% of the calls at step 2 of 2."
+        "The rollout of web 2 has begun a step. Its share is 50% at step 2 of 2."
     )
     assert SECRET not in str(check.bodies + hook.bodies)
 

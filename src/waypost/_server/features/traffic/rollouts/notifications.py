@@ -266,8 +266,8 @@ def _body_of(service: ServiceName, notification: _Notification) -> bytes:
     assert rollout is not None
     status = status_of(service, rule, rollout.since_ms).anonymous()
     text = (
-        f"The rollout of {service} {rollout.version} {_PHRASES[event]}. The version has "
-        f"{status.shares.get(rollout.version, 0):g}% of the calls {step_text(rollout)}."
+        f"The rollout of {service} {rollout.version} {_PHRASES[event]}. Its share is "
+        f"{status.shares.get(rollout.version, 0):g}% {step_text(rollout)}."
     )
     text = " ".join(filter(None, (text, status.why, status.warning)))
     return msgspec.json.encode(

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._protocol.preference import tiers_of
 from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
 from waypost._server.features.traffic.rollouts.fleet import count_of
 from waypost.model._limits import RULE_ITEMS_MAX, WHY_CHARS_MAX
@@ -18,6 +19,11 @@ OVERLOAD_MAX: Final = 1.5
 Autoscalers aim at about two thirds of an instance's capacity. This load therefore makes them add
 instances, but can still be served.
 """
+_NO_OLD_VERSION: Final = (
+    "The new version still gets the calls until an instance of the old version is usable. Start "
+    "the old version, or keep the new one with 'waypost split NAME VERSION=100'. If a rolling "
+    "update has removed the old instances, deploy the next version beside the current one."
+)
 
 
 def instances_needed(rollout: Rollout, step: int) -> int:
@@ -87,8 +93,11 @@ def within_capacity(returned: RoutingRule, share_max: float, usable: Counter[str
     excess = max(0.0, round(100 - 100 * OVERLOAD_MAX * count / initial, 1))
     # Without any old instance, the calls reach the new version as the last resort.
     share = min(share_max, excess) if count and usable[rollout.version] else 0.0
+    called = next(iter(tiers_of(with_share(returned, rollout, share), +usable)), [])
     warning = ""
-    if count < initial:
+    if not count and rollout.version in called:
+        warning = _NO_OLD_VERSION
+    elif count < initial:
         warning = f"The old version has shrunk from {initial} to {count} usable instances. "
         warning += "Start more of them."
     if share:
