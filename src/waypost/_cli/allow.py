@@ -286,7 +286,8 @@ async def _allow(
                 f"rotate {request.name} --output {delivery.file}' for a new one."
             )
     state = await request_access(server, request)
-    if known and state.identities and state.identities[0].ends_in_ms < 0 <= known[0].ends_in_ms:
+    had_expiry = any(each.ends_in_ms > 0 or each.is_expired for each in known[:1])
+    if had_expiry and state.identities and state.identities[0].ends_in_ms < 0:
         warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
     if token and (is_new or delivery.file or delivery.is_token_only):
         _deliver_token(request.name, token, server, state, delivery)
@@ -406,5 +407,5 @@ def _print_state(state: AccessState) -> None:
 
 
 def _row(view: IdentityView) -> list[str]:
-    ends = output.expiry_text(view.ends_in_ms)
+    ends = "expired" if view.is_expired else output.expiry_text(view.ends_in_ms)
     return [view.name, grants_text(view.grants), str(view.tokens), ends, str(view.instances)]

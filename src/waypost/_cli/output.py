@@ -215,9 +215,9 @@ def freshness_text(revision: int, age_ms: int, source: str) -> str:
 
 
 def expiry_text(left_ms: int) -> str:
-    """Describe the time until a token expires. 0 means that it has expired, and -1 never."""
+    """Describe the time until a token expires. 0 means that there is no token, and -1 never."""
     if left_ms <= 0:
-        return "never" if left_ms else "expired"
+        return "never" if left_ms else "no token"
     minutes = left_ms / 60_000
     return f"in {minutes:.0f} min" if minutes < 59.5 else f"in {minutes / 60:.0f} h"
 

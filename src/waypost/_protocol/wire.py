@@ -926,9 +926,11 @@ class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     grants: Grants
     tokens: int
     ends_in_ms: int
-    """The time until the identity's last token expires, or -1 if it never expires."""
+    """The time until the identity's last token expires, 0 without a token, or -1 for never."""
     instances: int
     """The number of instances that the identity owns."""
+    is_expired: bool = False
+    """Whether the identity lacks a token because its last one has recently expired."""
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False):

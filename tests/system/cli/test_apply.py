@@ -172,6 +172,14 @@ def test_tokens_survive_a_change_and_end_with_the_entry(site: Site) -> None:
     assert "The token is unknown" in site.run("export", by="shop").err
 
 
+def test_declared_identity_without_a_token_is_not_listed_as_expired(site: Site) -> None:
+    site.apply("[identities.shop]")
+
+    listed = site.cli.show("list", "identities", server=connection_string_for(site.server)).out
+
+    assert ("no token" in listed, "expired" in listed) == (True, False)
+
+
 def test_identity_from_allow_is_pruned_only_after_it_was_taken_over(site: Site) -> None:
     site.run("allow", "orders")
     exported = site.run("export").out

@@ -87,7 +87,7 @@ async def test_every_api_reports_an_expired_token(node: LocalServer) -> None:
         assert response.headers["x-waypost-error"] == "token-expired"
         assert "'ci' has expired" in response.text
     (view,) = (await administer(node, "list", "ci")).identities
-    assert (view.tokens, view.ends_in_ms) == (0, 0)
+    assert (view.tokens, view.ends_in_ms, view.is_expired) == (0, 0, True)
 
 
 async def test_single_provider_of_each_api_outlives_its_token(

@@ -143,6 +143,7 @@ class IdentitySummary(msgspec.Struct, frozen=True):
     tokens: int
     ends_in_ms: int
     instances: int
+    is_expired: bool
 
 
 class IdentitiesResponse(msgspec.Struct, frozen=True):
@@ -377,6 +378,7 @@ async def identities(call: Call) -> Response:
                     each.tokens,
                     each.ends_in_ms,
                     each.instances,
+                    each.is_expired,
                 )
                 for each in state.identities
             ]

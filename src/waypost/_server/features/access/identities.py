@@ -256,9 +256,8 @@ class IdentityOperations:
     def _view(self, identity: Identity) -> IdentityView:
         left_ms = ends_in_ms(self._node, identity)
         instances = self._node.catalog.owners.total_of(identity.name).instances
-        return IdentityView(
-            identity.name, identity.grants, len(identity.credentials), left_ms, instances
-        )
+        tokens, is_expired = len(identity.credentials), not left_ms and bool(identity.expired)
+        return IdentityView(identity.name, identity.grants, tokens, left_ms, instances, is_expired)
 
 
 def _require_operator(what: str) -> None:

@@ -21,7 +21,9 @@ export async function show({ skipped }, { status }) {
       ? time(Date.now() + each.ends_in_ms)
       : each.ends_in_ms < 0
         ? t("never", "永不")
-        : t("expired", "已过期"),
+        : each.is_expired
+          ? t("expired", "已过期")
+          : t("no token", "没有令牌"),
     each.instances,
   ];
   const deed = ({ what, ...fields }) =>
