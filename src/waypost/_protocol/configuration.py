@@ -77,7 +77,7 @@ def validate_entry(name: str, entry: Entry) -> tuple[str, Entry]:
         case DeclaredService():
             name, entry = _validate_name(name), _validate_service(entry)
         case DeclaredNamespace():
-            name, entry = validate_namespace(name), entry.as_written
+            name = validate_namespace(name)
         case Grants():
             entry = validate_identity(name, entry)
         case TrustRule():

@@ -58,13 +58,6 @@ class DeclaredNamespace(msgspec.Struct, frozen=True, kw_only=True):
 
     lanes: bool = False
     """Whether instances may register in lanes."""
-    source: str = ""
-    """The name of the declaration's ``EntrySource``, for display."""
-
-    @property
-    def as_written(self) -> Self:
-        """The declaration without the fields that the registry adds."""
-        return replace(self, source="")
 
 
 Entry = DeclaredService | DeclaredNamespace | Grants | TrustRule

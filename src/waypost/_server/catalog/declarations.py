@@ -94,8 +94,7 @@ def stored_entry(catalog: Catalog, key: EntryKey) -> Entry | None:
             service = catalog.declarations.services.get(name)
             return service and service.as_written
         case "namespaces":
-            namespace = catalog.declarations.namespaces.get(name)
-            return namespace and namespace.as_written
+            return catalog.declarations.namespaces.get(name)
         case "identities":
             identity = catalog.identities.by_name.get(name)
             return identity and identity.grants
@@ -111,12 +110,11 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
     for key, entry in wanted.items():
         if not may_declare(applicant.grants, key):
             return _refused(key, Refused(Denied.code, _needed_grant(key)))
-        if isinstance(entry, DeclaredService):
-            entry = entry.as_written  # noqa: PLW2901
+        written = entry.as_written if isinstance(entry, DeclaredService) else entry
         source, before = sources.get(key), stored_entry(catalog, key)
         is_own = source is not None and source.name == command.source and applicant.acts_for(source)
         action: EntryAction = "add" if before is None else "change"
-        if entry == before:
+        if written == before:
             action = (
                 "take" if command.takes_over and not _owns(command, applicant, source) else "keep"
             )
@@ -239,12 +237,10 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
                 )
             _store(catalog, change, entry, source)
         catalog.applied.configured.append((author, command.source, change, entry))
-    if kinds := {change.kind for change in changes if change.action != "take"} & {
-        "identities",
-        "trust",
-    }:
-        if "trust" in kinds:
-            trust_rules.purge_revoked(catalog, PurgeRevoked())
+    kinds = {change.kind for change in changes if change.action != "take"}
+    if "trust" in kinds:
+        trust_rules.purge_revoked(catalog, PurgeRevoked())
+    if kinds & {"identities", "trust"}:
         identities.access_changed(catalog)
     for change in changes:
         if change.kind == "services":
@@ -260,7 +256,7 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
         case DeclaredService():
             table.services[name] = replace(entry, source=source.name)
         case DeclaredNamespace():
-            table.namespaces[name] = replace(entry, source=source.name)
+            table.namespaces[name] = entry
         case Grants() if change.action != "take":
             _set_grants(catalog, name, entry)
         case TrustRule() if change.action != "take":
