@@ -52,6 +52,11 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
         hidden = dict.fromkeys(self.variables, "")
         return replace(self, rollout=self.rollout and replace(self.rollout, **hidden))
 
+    def anonymous(self) -> Self:
+        """Return the declaration without the webhooks and names that only operators may see."""
+        rollout = self.rollout and self.rollout.anonymous()
+        return replace(self, rollout=rollout, variables={}, origin="")
+
 
 class DeclaredNamespace(msgspec.Struct, frozen=True, kw_only=True):
     """The settings for all services of a namespace."""

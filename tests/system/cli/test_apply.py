@@ -259,6 +259,9 @@ def test_secret_url_stays_out_of_all_output(site: Site) -> None:
 
     assert site.send("diff", results[-1].out).code == 0
     assert "hunter2" not in repr(results)
+    described = site.run("describe", "orders").json["declared"]
+    shown = described["rollout"]["notify_url"], described["variables"], described["origin"]
+    assert shown == ("", {}, "")
     stored = site.server.node.catalog.declarations.services["orders"]
     assert stored.rollout is not None
     assert (stored.rollout.notify_url, bool(stored.origin)) == (url, True)

@@ -278,12 +278,10 @@ class Diagnostics:
         require_request(wire.RESOLVE, "describe", service)
         health, crash = await self._health(service), self._missing.crash_of(service)
         declared = self._node.catalog.declarations.services.get(service)
-        if declared and declared.rollout:
-            declared = msgspec.structs.replace(declared, rollout=declared.rollout.anonymous())
         may_inspect = _may_inspect(service)
         return ServiceDetails(
             health,
-            declared,
+            declared and declared.anonymous(),
             crash.id if crash else "",
             self._missing.caller_of(service) if may_inspect else "",
             self._node.problems.of_service(service, with_private=may_inspect),
