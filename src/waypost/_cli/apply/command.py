@@ -57,8 +57,8 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
 def apply(path: Path, server: str, **options: Any) -> int | None:
     """Declare the services, namespaces, identities and trust rules in a file or a directory.
 
-    The registry makes all changes or none, and a second run changes nothing. Tokens, instances,
-    splits and running rollouts stay as they are. See docs/how-to/gitops.md.
+    The registry makes all changes or none, and a second run changes nothing. Running rollouts
+    and the splits that you have set stay as they are. See docs/how-to/gitops.md.
     """
     return run(_send("apply", path, server, **options), f"apply {path}", server)
 
