@@ -3,12 +3,18 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import grpc.aio
 import pytest
+from envoy.service.discovery.v3 import discovery_pb2
 
 import waypost
+from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
-from waypost._protocol.commands import Attach, Register, SetRouting, Suspect
+from tests.unit.server.api.xds.grpc_client import ports as xds_ports
+from waypost._protocol.commands import Apply, Attach, Deregister, Register, SetRouting, Suspect
+from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.consul.catalog_view import is_passing
 from waypost._server.api.xds.endpoints import (
@@ -17,6 +23,8 @@ from waypost._server.api.xds.endpoints import (
     localities_of,
     split_localities,
 )
+from waypost._server.api.xds.resources import EDS
+from waypost._server.api.xds.server import SERVICE
 from waypost._server.catalog.rows import unpack
 from waypost._server.runtime.chunking import at_once, select_in_slices
 from waypost.model import PLAIN_QUERY, Instance
@@ -134,6 +142,49 @@ async def test_spares_look_unusable_to_clients_that_ignore_weights(
 
     ports = [1 + IDS.index(each) for each in expected.split()]
     assert usable == dict.fromkeys(usable, ports)
+
+
+@pytest.mark.parametrize("server_options", [{"dns_port": 0, "xds_port": 0}])
+async def test_new_version_of_an_automatic_service_gets_no_calls(server: LocalServer) -> None:
+    def up(port: int, version: str) -> Register:
+        return Register(Instance("web", f"i{port}", "127.0.0.1", port, version=version))
+
+    async def next_ports(previous: set[int]) -> dict[str, set[int]]:
+        """Return the ports in each API, once the open watches have received a change."""
+        response = discovery_pb2.DiscoveryResponse.FromString(await stream.read())
+        request.response_nonce = response.nonce
+        await stream.write(request.SerializeToString())
+        await wait_until(lambda: {each.port for each in watched.instances} != previous)
+        records = (await DnsClient(server).query("web.service.consul", "SRV")).rr
+        return {
+            "native watch": {each.port for each in watched.instances},
+            "native": {each.port for each in (await registry.resolve("web")).instances},
+            "DNS": {each.rdata.port for each in records},
+            "Consul": set(await consul(server)),
+            "xDS": xds_ports(response),
+        }
+
+    # The rollout cannot take its first step, which needs five instances.
+    declared = DeclaredService(automatic=True, rollout=RolloutPlan(steps=(50, 100), instances=10))
+    await server.registry.write([Apply("git", {"web": declared}), up(1, "old")])
+    request = discovery_pb2.DiscoveryRequest(type_url=EDS, resource_names=["web"])
+    async with (
+        waypost.connect(server.native_address, cache_dir=None) as registry,
+        grpc.aio.insecure_channel(server.addresses["xds"]) as channel,
+    ):
+        watched = registry.service("web")
+        stream: Any = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
+        await stream.write(request.SerializeToString())
+        shown = await next_ports(set())
+        assert shown == {api: {1} for api in shown}
+
+        await server.registry.write([up(2, "new"), up(3, "old")])
+        shown = await next_ports({1})
+        assert shown == {api: {1, 3} for api in shown}
+
+        await server.registry.write([Deregister("web", "i1"), Deregister("web", "i3")])
+        shown = await next_ports({1, 3})
+        assert shown == {api: {2} for api in shown}
 
 
 async def test_spare_is_scraped_and_can_be_requested_by_version(server: LocalServer) -> None:
