@@ -8,6 +8,7 @@ from waypost._protocol.commands import (
     ActFor,
     Apply,
     Deregister,
+    MarkRestored,
     PutIdentity,
     Register,
     SetRouting,
@@ -16,6 +17,7 @@ from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.preference import called
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.catalog.tables.releases import VERSIONS_MAX
@@ -94,6 +96,16 @@ def test_lane_is_never_adopted(feed: Feed) -> None:
     feed.apply(down("1"), up("2", "orders~fix"))
 
     assert feed.catalog.routing_rules == {"orders": rule}
+
+
+def test_restore_distrusts_a_lane_without_adopting_it(feed: Feed) -> None:
+    feed.attach("laptop")
+    feed.one(Register(instance("dev", "orders~fix", version="2"), "laptop"))
+
+    feed.one(MarkRestored("copy"))
+
+    assert list(map(is_unconfirmed, feed.catalog.records("orders~fix"))) == [True]
+    assert serving(feed) == {"1"}
 
 
 def test_versions_outlast_splits_and_snapshots_within_a_limit(feed: Feed) -> None:
