@@ -17,7 +17,13 @@ from typing import Any, Final, Literal
 import msgspec
 
 from waypost._protocol.claims import Claims
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, Entry, EntryKey
+from waypost._protocol.declarations import (
+    DeclaredNamespace,
+    DeclaredService,
+    Entry,
+    EntryKey,
+    EntryKind,
+)
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.routing import RoutingRule
@@ -705,11 +711,11 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     @property
     def count(self) -> int:
         """The number of entries."""
-        return sum(map(len, (self.services, self.namespaces, self.identities, self.trust)))
+        return len(self.services) + len(self.namespaces) + len(self.identities) + len(self.trust)
 
     def entries(self) -> dict[EntryKey, Entry]:
         """Return the entries of all kinds."""
-        kinds = "namespaces", "services", "identities", "trust"
+        kinds: tuple[EntryKind, ...] = "namespaces", "services", "identities", "trust"
         return {(kind, name): each for kind in kinds for name, each in getattr(self, kind).items()}
 
     def with_entries(self, entries: dict[EntryKey, Entry]) -> "Apply":

@@ -174,8 +174,8 @@ class _ServicePool(HTTPConnectionPool):
         route, router = self.route, self.router
         mark = mark_of(baggage_in(headers.items()), router.own_lane)
         if mark is not None or route.service.is_marked:  # The pool may belong to another lane.
-            route = router.find(self.host, self.port, self.scheme or "http", mark)
-            route = route or router.route_to(self.host)
+            found = router.find(self.host, self.port, self.scheme or "http", mark)
+            route = found or router.route_to(self.host)
         if mark is not None:
             options["headers"] = urllib3.HTTPHeaderDict(
                 (text_of(name), text_of(value))

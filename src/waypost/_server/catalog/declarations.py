@@ -97,7 +97,7 @@ def stored_entry(catalog: Catalog, key: EntryKey) -> Entry | None:
             return catalog.declarations.namespaces.get(name)
         case "identities":
             identity = catalog.identities.by_name.get(name)
-            return identity and identity.grants
+            return None if identity is None else identity.grants
         case "trust":
             rule = catalog.identities.rules.get(name)
             return rule and replace(rule.as_added, claims=tuple(sorted(set(rule.globs))))

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 import waypost._server.api
-from waypost._protocol.commands import Deregister, FireEvent, OpenLockSession, PutKey
+from waypost._protocol.commands import Apply, Deregister, FireEvent, OpenLockSession, PutKey
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, Identity
 from waypost._protocol.wire import Resolve
@@ -90,6 +91,7 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.records": lambda v: v.catalog.records(SECRET),
     "catalog.rows": lambda v: v.catalog.rows(SECRET),
     "catalog.routing": lambda v: v.catalog.routing(SECRET),
+    "catalog.lanes": lambda v: v.catalog.lanes(SECRET),
     "catalog.stored_routing": lambda v: v.catalog.stored_routing(SECRET),
     "catalog.may_have_changed": lambda v: v.catalog.may_have_changed(SECRET, 0),
     "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),
@@ -111,6 +113,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "catalog.shows_checks": lambda v: v.catalog.shows_checks(SECRET) and SECRET,
     "catalog.service_names": lambda v: v.catalog.service_names(),
     "catalog.routed_services": lambda v: v.catalog.routed_services(),
+    "catalog.lane_names": lambda v: v.catalog.lane_names(),
     "catalog.check_on": lambda v: v.catalog.check_on(SECRET, SECRET),
     "catalog.events": lambda v: v.catalog.events.latest,
     "nodes.entries": lambda v: v.catalog.nodes.entries,
@@ -179,6 +182,8 @@ async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
         await features.checks.put_node(NodeEntry(SECRET, "127.0.0.1"))
         await features.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0, (), ()))
         await registry.register(RECORD.instance, ttl_ms=0)
+        await registry.write([Apply("git", {SECRET: DeclaredService(lanes=True)})])
+        await registry.register(Instance(f"{SECRET}~a", "i", "127.0.0.1", 1), ttl_ms=0)
         await features.routing.set_split(SECRET, {"1": 100})
         check = Check(SECRET, kind="manual")
         await features.checks.put(
@@ -296,6 +301,7 @@ def test_views_neither_forward_nor_inherit_unfiltered_members() -> None:
 
 
 MAY_READ_UNFILTERED = {
+    "consul/call.py": "the statistics of consumers",
     "consul/nomad.py": "the identity of a job, as which Nomad registers the job's service again",
     "dns/server.py": "replaced by the view of the identity 'dns' while grants are enforced",
     "http_server/dispatcher.py": "the namespace of a token, and the names of the sites",
@@ -307,6 +313,7 @@ MAY_READ_UNFILTERED = {
     "nacos/registrations.py": "conflicts between writes",
     "native/commands.py": "the validation of writes",
     "native/handler.py": "writes and the auth mode",
+    "native/inspection.py": "the auth mode",
     "native/watch.py": "the client's own session, and the statistics of consumers",
 }
 

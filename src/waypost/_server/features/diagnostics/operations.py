@@ -135,9 +135,8 @@ class Diagnostics:
         """Return the changes to the requested service or lane, or else to a namespace."""
         self._require(request.service)
         catalog = self._node.catalog
-        shows = self._registry.visible().catalog.shows
-        if not request.service:
-            shows = self._in(request.namespace)
+        visible = self._registry.visible().catalog
+        shows = visible.shows if request.service else self._in(request.namespace)
         page = await past.changes_of(catalog.history, request, shows, _may_inspect)
         return await past.with_splits(page, catalog.rule_history, request, shows, _may_inspect)
 
