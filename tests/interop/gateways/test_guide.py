@@ -1,5 +1,6 @@
 """Real gateways follow splits and judge rollouts, on three secured nodes."""
 
+import json
 import sys
 from collections import Counter
 
@@ -165,6 +166,8 @@ def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> N
     report = setup.gateway if gateway == "envoy" else setup.start_report()
 
     with setup.load():
+        # No provider reports, so the gateway's good calls count only if it has reported before.
+        poll_until(lambda: json.loads(setup.cluster.run("top", "orders"))["current"], "a report")
         setup.cluster.run("rollout", "orders", "--to", "2", "--steps", "10,100", "--no-wait")
         poll_until(
             lambda: setup.rollout()["state"] == "rolled_back",
