@@ -4,3 +4,8 @@ http:
     storefront:
       rule: PathPrefix(`/orders/`)
       service: storefront@http
+      middlewares: [no-lanes]
+  middlewares:
+    no-lanes:  # Customers must not be able to choose a lane.
+      headers:
+        customRequestHeaders: {baggage: ""}
