@@ -11,6 +11,8 @@ from pathlib import Path
 
 import grpc
 import pytest
+from celery import Celery, signals
+from kombu import Exchange, Queue
 from opentelemetry import baggage, context
 
 import waypost
@@ -210,3 +212,33 @@ def test_variable_applies_to_blocking_clients(
         with pytest.raises(waypost.Rejected, match="does not allow lanes"):
             ordinary.register("billing", host="127.0.0.1", port=9)
         assert not ordinary.resolve("billing", health="any").instances
+
+
+def test_task_goes_to_its_lane_only_if_a_worker_there_has_its_queue(address: str) -> None:
+    app = waypost.celery.sends_to(Celery(broker="memory://", set_as_current=False), "orders")
+    topics = Exchange("topics", "topic")
+    app.conf.task_queues = [Queue("celery"), Queue("mail", topics, "mail.new"), Queue("reports")]
+    app.conf.task_routes = {"report": {"queue": "reports"}}
+    sent: list[tuple[str, str]] = []
+
+    def note(routing_key: str, headers: dict[str, str], **_: object) -> None:
+        sent.append((routing_key, headers.get("baggage", "")))
+
+    signals.after_task_publish.connect(note)
+    with waypost.connect(address) as registry, app:
+        registry.register("orders", port=9, lane="a", tags=["celery~a", "mail~a"])
+        with waypost.lane("a"):
+            app.send_task("any")
+            app.send_task("any", exchange="topics", routing_key="mail.new")
+            app.send_task("report", headers={"baggage": "user=7"})
+        app.send_task("any", headers={"baggage": "waypost-lane=b"})
+        app.send_task("any")
+    signals.after_task_publish.disconnect(note)
+
+    assert sent == [
+        ("celery~a", "waypost-lane=a"),
+        ("mail~a", "waypost-lane=a"),
+        ("reports", "waypost-lane=a,user=7"),
+        ("celery", "waypost-lane=b"),
+        ("celery", ""),
+    ]
