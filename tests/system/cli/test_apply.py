@@ -107,6 +107,16 @@ def test_prune_removes_only_the_entries_of_its_source_and_namespace(site: Site) 
     assert selected == {"services": {"/dns": {}, "cart": {}, "orders": {}}}
 
 
+def test_deleted_identity_is_reported_in_another_namespace(site: Site) -> None:
+    site.apply("[identities.leaver]")
+
+    elsewhere = site.apply("", "--namespace", "staging", "--prune")
+
+    assert elsewhere.out.startswith("? [identities.leaver]")
+    assert "only with --namespace /" in elsewhere.out
+    assert site.apply("", "--namespace", "/", "--prune").out.startswith("- [identities.leaver]")
+
+
 def test_identity_applies_in_its_default_namespace(site: Site) -> None:
     site.apply('[identities.ci]\nnamespace = "staging"\noperate = ["*"]', file="admin")
     token = site.run("rotate", "ci", "--token-only").out.strip()

@@ -47,7 +47,7 @@ def as_lines(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> It
     for change in result.changes:
         if change.action == "keep" and change.owner is None:
             continue
-        note = _note(change)
+        note = _note(change, wanted.namespace)
         yield f"{_SIGNS[change.action]} [{key_text(change.key)}]" + (note and f"  # {note}")
         if change.action in ("add", "change", "remove"):
             before, after = _lines(old.get(change.key)), _lines(new.get(change.key))
@@ -65,11 +65,14 @@ def as_lines(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> It
     yield f"{summary}. {unchanged} unchanged. The source is {wanted.source}{scope}."
 
 
-def _note(change: EntryChange) -> str:
+def _note(change: EntryChange, namespace: str) -> str:
     owner = change.owner
     match change.action:
         case "remove":
             return _LOSSES.get(change.kind, "")
+        case "stale" if owner is not None and owner.namespace != namespace:
+            option = f"--namespace {owner.namespace or '/'}"
+            return f"not in the files, but --prune removes it only with {option}"
         case "stale" if owner is not None:
             return f"not in the files, but only {owner.tenant} or an admin can prune it"
         case "stale":

@@ -123,8 +123,10 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
         changes.append(EntryChange(*key, action, None if is_own and action != "take" else source))
     stale = (key for key, source in sources.items() if source.name == command.source)
     for key in sorted(key for key in stale if key not in wanted):
-        if sources[key].namespace == command.namespace and may_declare(applicant.grants, key):
-            is_own = applicant.acts_for(sources[key])
+        # One source declares the services of several namespaces, but its other entries only once.
+        is_listed = key[0] != "services" or sources[key].namespace == command.namespace
+        if is_listed and may_declare(applicant.grants, key):
+            is_own = _owns(command, applicant, sources[key])
             action = "remove" if is_own and command.prunes else "stale"
             changes.append(EntryChange(*key, action, None if is_own else sources[key]))
     return _refusal_of_result(catalog, command, changes) or changes
