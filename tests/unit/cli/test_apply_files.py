@@ -25,6 +25,12 @@ FOUND_BY_THE_SCHEMA = {
     "services.a.min_instances = true": "services.a.min_instances: Expected an integer",
     "services.a.min_instances = -1": "services.a.min_instances: The minimum",
     'services."b/a".rollout.hold = "soon"': "services.\"b/a\".rollout.hold: 'soon' is not",
+    "services.a.rollout.hold = 10": "services.a.rollout.hold: Expected a string, got an integer. "
+    "Write a duration",
+    "services.a.automatic = true": "services.a.automatic: The key is unknown. Move it to "
+    "[services.a.rollout].",
+    "services.a.rollout.lanes = true": "services.a.rollout.lanes: The key is unknown. Move it to "
+    "[services.a].",
     "services.a.rollout.steps = [1, 101]": "services.a.rollout.steps: ",
     "services.a.rollout.stepz = []": "services.a.rollout.stepz: The key is unknown. Did you mean",
     'services.a.rollout.on_failure = "no"': "services.a.rollout.on_failure: ",

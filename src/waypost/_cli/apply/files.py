@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from waypost._cli.apply.tables import (
+    DURATIONS,
     TABLES,
     RolloutTable,
     Table,
@@ -107,15 +108,26 @@ def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[Table]
         problem, _, path = str(error).partition(" - at `$")
     inner = tuple(re.findall(r"\.(\w+)", path))
     if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", problem, re.DOTALL):
-        known = (RolloutTable if inner else kind).__struct_fields__
-        hint = did_you_mean(unknown[1], known) or f" {_REFERENCE}"
-        if re.search("token|secret|password", unknown[1]) and key[0] == "identities":
-            hint = " A file never has secrets. Create the token with 'waypost rotate'."
+        hint = _fix_for(unknown[1], (*key, *inner), RolloutTable if inner else kind)
         raise _invalid(file, (*key, *inner, unknown[1]), f"The key is unknown.{hint}")
     if missing := re.fullmatch(r"Object missing required field `(.*)`", problem):
         raise _invalid(file, (*key, missing[1]), "The key is missing. Add it.")
     problem = re.sub(r"`(\w+)`", lambda word: _TYPES.get(word[1], word[0]), problem)
-    raise _invalid(file, (*key, *inner), f"{problem}. {_REFERENCE}")
+    is_duration = bool(inner) and inner[-1] in DURATIONS
+    fix = 'Write a duration with its unit, such as "30s".' if is_duration else _REFERENCE
+    raise _invalid(file, (*key, *inner), f"{problem}. {fix}")
+
+
+def _fix_for(unknown: str, key: tuple[str, ...], kind: type[msgspec.Struct]) -> str:
+    """Return the advice for an unknown key in the table that has the given key and type."""
+    known = kind.__struct_fields__
+    if "rollout" in known and unknown in RolloutTable.__struct_fields__:
+        return f" Move it to [{key_text((*key, 'rollout'))}]."
+    if kind is RolloutTable and unknown in TABLES["services"].__struct_fields__:
+        return f" Move it to [{key_text(key[:-1])}]."
+    if re.search("token|secret|password", unknown) and key[0] == "identities":
+        return " A file never has secrets. Create the token with 'waypost rotate'."
+    return did_you_mean(unknown, known) or f" {_REFERENCE}"
 
 
 def _key_of(error: Invalid, table: Table) -> tuple[str, ...]:

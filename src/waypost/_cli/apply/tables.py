@@ -27,6 +27,8 @@ from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
 
 _PLAN: Final = RolloutPlan()
 _PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
+DURATIONS: Final = (*_PLAN_DURATIONS, "lifetime", "leeway")
+"""The keys whose values are durations."""
 _RULE_KEYS: Final = {
     "issuer": "issuer",
     "audience": "audience",
