@@ -173,6 +173,25 @@ def denied(identity: Identity, what: str) -> OperationDenied:
     )
 
 
+def denied_command(identity: Identity, command: Command) -> OperationDenied:
+    """Build the error for a forbidden command."""
+    what, grants, service = what_it_does(command), identity.grants, ""
+    if isinstance(command, RegisterChecked):
+        service = command.register.instance.service
+    elif isinstance(command, Register):
+        service = command.instance.service
+    elif isinstance(command, Attach):
+        service = _leased(command.session)
+    if service and covers_service(grants.lanes, service) and not may_register(grants, service):
+        # The developer has forgotten the lane. A wider grant would send it the ordinary calls.
+        return OperationDenied(
+            what,
+            f"The identity {identity.name!r} may register {service!r} only in a lane. Set "
+            "$WAYPOST_LANE, or register under the name SERVICE~LANE.",
+        )
+    return denied(identity, what)
+
+
 _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     Register: "register {}",
     Deregister: "deregister instances of {}",

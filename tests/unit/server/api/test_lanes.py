@@ -286,6 +286,17 @@ async def test_lane_token_can_provide_a_lane_through_every_api(server: LocalServ
             await peer.receive(response, peer.request(kind, body))
 
 
+async def test_lane_token_without_a_lane_is_told_to_set_one(server: LocalServer) -> None:
+    await enforce(server, {"dev": Grants(lanes=("web",), resolve=("*",))})
+    address, headers = {"host": "127.0.0.1", "port": 1}, bearer(DEVELOPER)
+    for service, fix in ("web", "$WAYPOST_LANE"), ("pay", "An admin can grant it"):
+        path = f"/api/v1/services/{service}/instances/a"
+        assert fix in (await server.client.put(path, json=address, headers=headers)).text
+    async with connected(server, DEVELOPER) as peer:
+        with pytest.raises(Denied, match="only in a lane"):
+            await peer.write(Register(Instance("web", "a", "127.0.0.1", 1)))
+
+
 async def test_lane_token_cannot_change_anything_else(server: LocalServer) -> None:
     await secure(server)
     catalog, address = server.node.catalog, {"host": "127.0.0.1", "port": 1}

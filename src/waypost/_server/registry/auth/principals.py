@@ -39,10 +39,10 @@ from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.permissions import (
     NEEDS_TOKEN,
     denied,
+    denied_command,
     may,
     may_request,
     subject_of,
-    what_it_does,
 )
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.operator_token import NO_USER, operator_of
@@ -176,7 +176,7 @@ class Principal:
                 if subject in self._allowed:
                     continue
                 if not may(self.identity, command):
-                    raise denied(self.identity, what_it_does(command))
+                    raise denied_command(self.identity, command)
                 if subject is not None and len(self._allowed) < _PERMISSION_CACHE_MAX:
                     self._allowed.add(subject)
 
