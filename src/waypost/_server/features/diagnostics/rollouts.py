@@ -63,6 +63,13 @@ def _earlier_rollback(releases: Releases | None, rule: RoutingRule, now_ms: int)
     return "" if is_current else releases.rolled_back
 
 
+def _failed_version(releases: Releases | None, rule: RoutingRule, now_ms: int) -> str:
+    """Return the latest version whose rollback is reported."""
+    if rule.rollout is not None and _problem_of(rule, now_ms) == "RolloutRolledBack":
+        return rule.rollout.version
+    return _earlier_rollback(releases, rule, now_ms)
+
+
 def _problems_of(node: Node, service: ServiceName, rule: RoutingRule, now_ms: int) -> set[str]:
     kinds = {_problem_of(rule, now_ms), "RolloutHeld" if rule.held else ""}
     if _earlier_rollback(node.catalog.releases.get(service), rule, now_ms):
@@ -75,15 +82,18 @@ class RolloutSurvey:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._services: dict[str, list[ServiceName]] = {}
-        """The services with each kind of problem."""
+        self._services: dict[str, dict[ServiceName, str]] = {}
+        """The services with each kind of problem, and the text that names each in a message."""
 
     def update(self) -> Steps[None]:
-        node, found = self._node, dict[str, list[ServiceName]]()
+        node, found = self._node, dict[str, dict[ServiceName, str]]()
         now_ms = node.writes.cluster_ms(node.clock())
         for service, rule in list(node.catalog.routing_rules.items()):
             for kind in sorted(_problems_of(node, service, rule, now_ms)):
-                found.setdefault(kind, []).append(service)
+                label = service
+                if kind == "RolloutRolledBack":  # The latest rollout may be another one.
+                    label += f" {_failed_version(node.catalog.releases.get(service), rule, now_ms)}"
+                found.setdefault(kind, {})[service] = label
             yield
         self._services = found
 
@@ -92,8 +102,9 @@ class RolloutSurvey:
             return
         for kind, services in self._services.items():
             if names := sorted(filter(shows, services)):
-                message = _MESSAGES[kind].format(listed(names))
-                fix = "Run 'waypost history NAME' or 'waypost rollout status NAME' to see why."
+                message = _MESSAGES[kind].format(listed([services[name] for name in names]))
+                name = names[0] if len(names) == 1 else "NAME"
+                fix = f"Run 'waypost history {name}' or 'waypost rollout status {name}' to see why."
                 yield NodeProblem(kind, "warning", f"{message} {fix}")
 
 

@@ -358,6 +358,8 @@ async def test_rollback_is_a_problem_for_a_limited_time(
     hook.status = 500
     await start(server, check_url=hook.url)
     await wait_until(is_reported)
+    expected = "The rollout of web 2 was rolled back. Run 'waypost history web' "
+    assert any(each.message.startswith(expected) for each in server.node.problems.current())
 
     monkeypatch.setattr(rollouts, "RECENT_MS", 1)
 
