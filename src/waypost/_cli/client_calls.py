@@ -22,6 +22,7 @@ from waypost.errors import (
     Invalid,
     Overloaded,
     UnknownInstance,
+    UnknownRollout,
     UnknownService,
     WaypostError,
     did_you_mean,
@@ -77,14 +78,14 @@ async def _connected(
     async with waypost.connect(server, namespace=namespace) as registry:
         try:
             return await use(registry, **arguments)
-        except (UnknownService, UnknownInstance) as error:
+        except (UnknownService, UnknownInstance, UnknownRollout) as error:
             name, instance_id = arguments.get("name", ""), arguments.get("instance_id", "")
             hint = await _nearest(registry, name, instance_id)
             raise type(error)(error.message + hint) from None
 
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:
-    """Return a hint to append to an "unknown service" or "unknown instance" error.
+    """Return a hint to append to an error about an unknown service, instance or rollout.
 
     The hint suggests a similar name or another site. Return "" if there is nothing to suggest.
     """

@@ -218,6 +218,9 @@ def _print(shown: _Description) -> None:
     if shown.records:
         click.echo()
         note = f"{health.pickable} of {output.count_text(health.instances, 'instance')} usable"
+        shares = shown.split.shares if shown.split else {}
+        if idle := sum(shares.get(each.instance.version) == 0 for each in shown.records):
+            note += f", {idle} in a version whose share is 0%"
         if len(shown.records) > _ROWS_MAX:
             note += ". Run 'waypost resolve --health any' to list all."
         output.print_instances(sorted(shown.records, key=is_pickable)[:_ROWS_MAX], note)

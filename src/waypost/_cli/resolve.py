@@ -16,7 +16,7 @@ from waypost._client.registry import core_of
 from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing import RoutingRule
-from waypost.errors import NoInstance, Unauthenticated, UnknownService
+from waypost.errors import NoInstance, Unauthenticated, UnknownService, did_you_mean
 from waypost.model import AS_OF_KEY, HEALTHS, Query, lane_name, resolvable, validate_lane
 
 
@@ -139,7 +139,11 @@ async def _name_for(registry: "waypost.Registry", name: str, lane: str) -> str:
     """Return the name of the instances that receive the calls with a lane's mark."""
     service = core_of(registry).service(name, DEFAULT_POLICY)
     await service.ready()
-    return lane_name(name, lane) if lane in service.live_view.lanes else name
+    if lane in (lanes := service.live_view.lanes):
+        return lane_name(name, lane)
+    hint = did_you_mean(lane, lanes)
+    warn(f"The lane {lane!r} has no instance of {name!r}. Showing the ordinary instances.{hint}")
+    return name
 
 
 async def _rule_of(registry: "waypost.Registry", name: str) -> RoutingRule | None:

@@ -446,9 +446,10 @@ class ClientSession:
 def _log_end(desired: DesiredInstance) -> None:
     instance = desired.instance
     log.error(
-        "Instance %s of %s is no longer registered. %s",
+        "Instance %s of %s is %s registered. %s",
         instance.id,
         instance.service,
+        "no longer" if instance.incarnation else "not",
         desired.error,
     )
 

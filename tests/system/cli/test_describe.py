@@ -114,7 +114,8 @@ def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path
         ("apply", str(path), "--source", "shop"),
         ("register", "orders", "--id", "o1", *permanent),
         ("register", "orders~fix-42", *permanent),
-        ("split", "orders", "1=100"),
+        ("register", "orders", "--id", "o2", *permanent[:-1], "2"),
+        ("split", "orders", "1=100", "2=0"),
     ):
         assert cli.run(*arguments, server=admin).code == 0
     reader = cli.run("allow", "reader", "--resolve", "orders", server=admin).out.strip()
@@ -122,12 +123,15 @@ def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path
 
     full, limited = describe(cli, admin, "orders"), describe(cli, reader, "orders")
     assert (full["state"], full["declared"]["source"]) == ("degraded", "shop")
-    assert ([each["id"] for each in full["instances"]], [*full["lanes"]]) == (["o1"], ["fix-42"])
+    assert [each["id"] for each in full["instances"]] == ["o1", "o2"]
+    assert [*full["lanes"]] == ["fix-42"]
     assert (full["hidden"], [*limited["hidden"]]) == ({}, ["checks", "callers", "actors"])
     assert [each["kind"] for each in limited["problems"]] == ["ServiceDegraded"]
     screen = cli.show("describe", "orders", server=reader).out
     for text in "minimum is 3", "source: shop", "fix-42, 1 of 1", "may not see the checks", "o1":
         assert text in screen
+    assert "1 in a version whose share is 0%" in screen
+    assert "Did you mean 'orders'?" in cli.run("rollout", "status", "order", server=admin).err
     assert cli.run("describe", "mail", server=reader).code == 4
     assert cli.run("describe", "unknown", server=admin).code == 1
     assert cli.run("dismiss", "mail", server=admin).code == 5

@@ -52,12 +52,13 @@ async def test_lane_falls_back_only_if_it_has_no_instance(cli: Cli) -> None:
         async def found(lane: str) -> list[str]:
             arguments = "resolve", "web", "--lane", lane
             result = await asyncio.to_thread(cli.run, *arguments, server=node.native_address)
+            assert ("Did you mean 'fix'?" in result.err) == (lane == "fixx")
             return [each["id"] for each in result.json["instances"]]
 
         assert await found("fix") == ["in-lane"]
         await node.register("web", "ordinary")
         await node.register("web~broken", "unhealthy", health="critical")
-        assert (await found("other"), await found("broken")) == (["ordinary"], [])
+        assert (await found("fixx"), await found("broken")) == (["ordinary"], [])
 
 
 def test_resolve_prints_a_table_on_a_terminal(

@@ -339,6 +339,16 @@ async def test_every_operation_rejects_an_invalid_name(address: str) -> None:
             registry.service("r20", policy="best")
 
 
+async def test_refused_instance_is_not_logged_as_formerly_registered(
+    address: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with connected(address) as registry:
+        with pytest.raises(waypost.WaypostError, match="does not allow lanes"):
+            await registry.register("without-lanes", port=1, lane="fix")
+
+    assert "is not registered. The service" in caplog.text
+
+
 async def test_later_registration_of_an_id_supersedes_the_earlier(
     address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
