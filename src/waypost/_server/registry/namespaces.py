@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.identities import covers_service, sha256_of
+from waypost._protocol.identities import Grants, covers_all_services, covers_service, sha256_of
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.registry.auth.principals import Principal, identity_namespace
 from waypost.model import (
@@ -115,6 +115,16 @@ class DnsScope(NamedTuple):
         """Return True if the clients may look up a full name, which may select a site."""
         service = name.partition(AT_SITE)[0]
         return is_listed(service, self.namespace) or covers_service(self.patterns, service)
+
+
+def scope_of_node(grants: Grants, sites: tuple[str, ...]) -> DnsScope | None:
+    """Return the scope of the clients on a node's own DNS ports, given the grants of ``dns``."""
+    if not grants.namespace:
+        return None
+    # The agents of all environments need the grant '/*'. It makes no exception here, because the
+    # machines of every environment can reach these ports without a token.
+    patterns = tuple(each for each in grants.resolve if not covers_all_services((each,)))
+    return DnsScope(Namespace(grants.namespace, sites), patterns)
 
 
 def scope_of_agent(

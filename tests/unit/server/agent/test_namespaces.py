@@ -4,6 +4,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import dns.asyncquery
+import dns.message
+import dns.rcode
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
@@ -11,7 +14,7 @@ from tests.support.agents import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow
 from tests.support.tcp import Relay
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.agent.test_logins import through
 from tests.unit.server.agent.test_xds import client_of, cut
 from tests.unit.server.api.xds.grpc_client import ports
@@ -147,6 +150,28 @@ async def test_dns_leaves_the_namespace_only_for_the_grants_of_the_agent(
         assert await agent.lookup("db.shared.service.consul") == ["127.0.0.4"]
         assert await agent.lookup("ratings.prod.service.consul") == "REFUSED"
         assert await agent.lookup("db.service.consul") == "NXDOMAIN"
+
+
+async def test_dns_port_of_a_node_hides_the_environments_that_agents_serve(
+    server: LocalServer, relay: Relay
+) -> None:
+    grants = Grants(resolve=("/*", "shared/*"), namespace="public")
+    await administer(server, "allow", "dns", grants, replaces=True)
+    await register(server, "public/status", 5)
+    host, port = server.host_and_port("dns")
+
+    async def on_node(name: str) -> list[str] | str:
+        query = dns.message.make_query(f"{name}.consul", "A")
+        reply = await dns.asyncquery.udp(query, host, port=port, timeout=TIMEOUT_S)
+        return list(map(str, reply.answer[0])) if reply.answer else dns.rcode.to_text(reply.rcode())
+
+    text = through(relay, server, await agent_token(server, namespace="prod"))
+    async with running(text) as agent:
+        assert await agent.lookup("ratings.prod.service.consul") == PROD
+    for name in "ratings.prod.service", "_ratings._tcp.prod.service":
+        assert await on_node(name) == "REFUSED"
+    assert await on_node("status.service") == ["127.0.0.5"]
+    assert await on_node("db.shared.service") == ["127.0.0.4"]
 
 
 @pytest.mark.usefixtures("no_hold")

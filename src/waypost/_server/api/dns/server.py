@@ -42,7 +42,7 @@ from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
 from waypost._server.pki.server_certificate import ServerCertificate
-from waypost._server.registry.namespaces import DnsScope, Namespace
+from waypost._server.registry.namespaces import DnsScope, scope_of_node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.tls_listener import (
     HandshakeQueue,
@@ -193,10 +193,7 @@ class DnsServer:
         # only hide health check details, which DNS never returns.
         self._known.look_at(whole if seen.catalog.shows("") else seen)
         identity = self._registry.node.catalog.identities.by_name.get(DNS)
-        namespace = "" if identity is None else identity.grants.namespace
-        self._scope = (
-            DnsScope(Namespace(namespace, whole.site_names), ("*",)) if namespace else None
-        )
+        self._scope = None if identity is None else scope_of_node(identity.grants, whole.site_names)
         self._replies.forget()
 
     async def stop(self) -> None:
