@@ -103,7 +103,7 @@ def default_namespace(
 
 
 class DnsScope(NamedTuple):
-    """The namespace of some DNS clients, and the services outside it that they may look up.
+    """The namespace of some DNS clients, and the services that they may look up.
 
     The grants of the ``dns`` identity apply in addition.
     """
@@ -113,8 +113,7 @@ class DnsScope(NamedTuple):
 
     def includes(self, name: ServiceName) -> bool:
         """Return True if the clients may look up a full name, which may select a site."""
-        service = name.partition(AT_SITE)[0]
-        return is_listed(service, self.namespace) or covers_service(self.patterns, service)
+        return covers_service(self.patterns, name.partition(AT_SITE)[0])
 
 
 def scope_of_node(grants: Grants, sites: tuple[str, ...]) -> DnsScope | None:
@@ -123,8 +122,8 @@ def scope_of_node(grants: Grants, sites: tuple[str, ...]) -> DnsScope | None:
         return None
     # The agents of all environments need the grant '/*'. It makes no exception here, because the
     # machines of every environment can reach these ports without a token.
-    patterns = tuple(each for each in grants.resolve if not covers_all_services((each,)))
-    return DnsScope(Namespace(grants.namespace, sites), patterns)
+    others = (each for each in grants.resolve if not covers_all_services((each,)))
+    return DnsScope(Namespace(grants.namespace, sites), (f"{grants.namespace}/*", *others))
 
 
 def scope_of_agent(
@@ -134,6 +133,7 @@ def scope_of_agent(
     of_identity = identity_namespace(principal)
     if not (namespace := validate_namespace(namespace) if namespace else of_identity):
         return None
-    # Grants that were written without this namespace, such as '*', make no deliberate exception.
-    grants = principal.identity.grants if principal and of_identity == namespace else None
-    return DnsScope(Namespace(namespace, sites), grants.resolve if grants else ())
+    # Grants that were written without a namespace, such as '*', make no deliberate exception.
+    others = principal.identity.grants.resolve if principal and of_identity else ()
+    # The agent chooses its namespace, so that choice must not open another environment.
+    return DnsScope(Namespace(namespace, sites), (f"{of_identity or namespace}/*", *others))

@@ -152,6 +152,17 @@ async def test_dns_leaves_the_namespace_only_for_the_grants_of_the_agent(
         assert await agent.lookup("db.service.consul") == "NXDOMAIN"
 
 
+@pytest.mark.parametrize(("grant", "expected"), [("*", "REFUSED"), ("prod/ratings", PROD)])
+async def test_agent_cannot_choose_another_environment_for_dns(
+    grant: str, expected: object, server: LocalServer, relay: Relay
+) -> None:
+    own = await agent_token(server, namespace="staging", resolve=(grant,))
+
+    async with running(through(relay, server, own), namespace="prod") as agent:
+        assert await agent.lookup("ratings.service.consul") == expected
+        assert await agent.lookup("ratings.prod.service.consul") == expected
+
+
 async def test_dns_port_of_a_node_hides_the_environments_that_agents_serve(
     server: LocalServer, relay: Relay
 ) -> None:
