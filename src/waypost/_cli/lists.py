@@ -7,7 +7,7 @@ import click
 from waypost._cli.allow import list_identities
 from waypost._cli.override import override
 from waypost._cli.rollout import rollout
-from waypost._cli.services import checks, services
+from waypost._cli.services import checks, lanes, services
 from waypost._cli.split import list_splits
 from waypost._cli.trust import trust
 
@@ -27,6 +27,7 @@ def _add(name: str, command: click.Command) -> None:
 
 
 _add("services", services)
+_add("lanes", lanes)
 _add("checks", checks)
 _add("overrides", override.commands["list"])
 _add("splits", list_splits)

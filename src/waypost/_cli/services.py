@@ -1,4 +1,4 @@
-"""The read-only commands ``waypost list services``, ``checks`` and ``status``."""
+"""The lists of services, lanes and checks, and the command ``waypost status``."""
 
 from typing import cast
 
@@ -12,6 +12,7 @@ from waypost._cli.terminal import echo, visible, warn
 from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import ServiceHealth, state_of
 from waypost._protocol.wire import Inspect, ServiceSummary, SiteStatus
+from waypost.model import split_lane
 
 
 @click.command()
@@ -78,6 +79,28 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     for health in expected:
         if health.service not in by_name and health.state == "down":
             warn(f"{health.service} is down. {health.why}")
+
+
+@click.command(short_help="List the lanes that have instances.")
+@client_command("list the lanes")
+async def lanes(registry: "waypost.Registry") -> None:
+    """List the lanes that have instances, with one row for each service in a lane."""
+    body = await core_of(registry).inspect(Inspect("lanes"))
+    summaries = in_namespace(registry, msgspec.json.decode(body, type=list[ServiceSummary]))
+    rows = sorted(
+        (lane, service, each.instances, each.pickable)
+        for each in summaries
+        for service, lane in [split_lane(each.service)]
+    )
+    notes = namespace_notes(registry)
+    if not output.is_for_people():
+        fields = "lane", "service", "instances", "pickable"
+        output.print_json({"lanes": [dict(zip(fields, row, strict=True)) for row in rows]})
+    elif rows:
+        texts = [tuple(map(str, row)) for row in rows]
+        output.print_table(("LANE", "SERVICE", "INSTANCES", "USABLE"), texts, *notes)
+    else:
+        echo(" ".join(("No lane has an instance.", *notes)))
 
 
 @click.command(short_help="List the health checks of a service.")

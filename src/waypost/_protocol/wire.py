@@ -594,6 +594,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "traffic",
         "whoami",
         "expected",
+        "lanes",
         "service",
     ]
     service: ServiceName = ""

@@ -47,6 +47,23 @@ def test_namespace_qualifies_names_and_filters_lists(cli: Cli, admin: str) -> No
     assert cli.run("resolve", "ratings", "--namespace", "", server=admin).code == 64
 
 
+def test_lanes_are_listed_by_namespace_and_grants(cli: Cli, admin: str) -> None:
+    (file := cli.directory / "ratings.toml").write_text("[services.ratings]\nlanes = true\n")
+    for namespace in "staging", "prod":
+        assert cli.run("apply", str(file), "--namespace", namespace, server=admin).code == 0
+        name = f"{namespace}/ratings"
+        assert cli.spawn("register", name, "--lane", "a", *PERMANENT, server=admin).code == 0
+    staging = cli.run("allow", "bob", "--namespace", "staging", "--json", server=admin)
+
+    lists = [
+        cli.run("list", "lanes", "--namespace", "staging", server=admin),
+        cli.run("list", "lanes", "--namespace", "/", server=staging.json["waypost"]),
+    ]
+
+    lane = {"lane": "a", "service": "staging/ratings", "instances": 1, "pickable": 1}
+    assert [each.json["lanes"] for each in lists] == [[lane], [lane]]
+
+
 def test_apply_uses_the_namespace_of_the_identity(cli: Cli, admin: str) -> None:
     grants = "--namespace", "staging", "--operate", "*", "--json"
     team = cli.run("allow", "team", *grants, server=admin).json["waypost"].replace("/staging", "")

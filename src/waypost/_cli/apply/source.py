@@ -12,7 +12,7 @@ def default_source(path: Path) -> str:
     directory, name = (path, "") if path.is_dir() else (path.parent, path.name)
     if remote := _git(directory, "config", "--get", "remote.origin.url"):
         inside = (_git(directory, "rev-parse", "--show-prefix") + name).removesuffix("/")
-        return f"{_repository(remote)}:{inside or '.'}"
+        return f"{_repository(remote)}:{inside}" if inside else _repository(remote)
     return f"{socket.gethostname()}:{path}"
 
 

@@ -37,6 +37,8 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             )
         case "services":
             return msgspec.json.encode(await reads.at_site(request.site).list_from())
+        case "lanes":
+            return msgspec.json.encode(await _lanes(reads))
         case "keys":
             return msgspec.json.encode(await _texts_under(request.prefix, features, reads))
         case "overrides":
@@ -62,6 +64,14 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
                     features.registry.status(), request.limit, namespace=request.namespace
                 )
             )
+
+
+async def _lanes(reads: ReadView) -> list[wire.ServiceSummary]:
+    return [
+        await reads.summarize(name)
+        async for name in cooperatively(reads.catalog.lane_names())
+        if reads.catalog.service(name)  # A lane may end between two time slices.
+    ]
 
 
 def _whoami(node: Node) -> Whoami:
