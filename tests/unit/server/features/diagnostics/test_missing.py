@@ -36,7 +36,8 @@ def has_problems(server: LocalServer, subjects: set[str]) -> bool:
 
 
 async def states(server: LocalServer) -> dict[str, str]:
-    return {each.service: each.state for each in await server.features.diagnostics.worst_first()}
+    overview = await server.features.diagnostics.overview(server.features.registry.status(), 100)
+    return {each.service: each.state for each in overview.services}
 
 
 def report_calls(server: LocalServer, identity: str, *services: str) -> None:
