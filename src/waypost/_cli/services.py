@@ -10,7 +10,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes, shown_server
 from waypost._cli.terminal import echo, visible, warn
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import ServiceHealth, state_of
+from waypost._protocol.diagnostics import ServiceHealth, ServiceState, state_of
 from waypost._protocol.wire import Inspect, ServiceSummary, SiteStatus
 from waypost.model import split_lane
 
@@ -30,11 +30,10 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     by_name = {name: ServiceSummary(name, 0, 0, 0) for name in minimums}
     by_name |= {each.service: each for each in in_namespace(registry, listed.services)}
     summaries = [by_name[name] for name in sorted(by_name)]
-    states = {each.service: each.state for each in expected}
-    states |= {
-        each.service: state_of(each.instances, each.pickable, minimums.get(each.service, 0))
-        for each in listed.services
-    }
+    states: dict[str, ServiceState] = {each.service: each.state for each in expected}
+    for each in listed.services:
+        minimum = minimums.get(each.service, 0)
+        states[each.service] = state_of(each.instances, each.pickable, minimum)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
     if not output.is_for_people():

@@ -19,7 +19,7 @@ from waypost._cli.apply.tables import (
     values_of,
 )
 from waypost._protocol.configuration import validate_entry
-from waypost._protocol.declarations import Entry, EntryKey, key_text, quoted
+from waypost._protocol.declarations import Entry, EntryKey, EntryKind, key_text, quoted
 from waypost._protocol.identities import Grants, validate_grants
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
@@ -81,7 +81,7 @@ def _read_file(file: Path, namespace: str) -> Iterator[tuple[EntryKey, Written]]
     except (ValueError, RecursionError) as error:
         raise Invalid(f"{file}: The file is not valid TOML. {error}.") from None
     for written_kind, tables in document.items():
-        kind = next((each for each in TABLES if each == written_kind), None)
+        kind: EntryKind | None = next((each for each in TABLES if each == written_kind), None)
         if kind is None:
             hint = did_you_mean(written_kind, TABLES) or f" Use {', '.join(TABLES)}."
             raise _invalid(file, (written_kind,), f"The table is unknown.{hint}")
@@ -139,8 +139,9 @@ def _key_of(error: Invalid, table: Table) -> tuple[str, ...]:
         return ("rollout", field) if field in RolloutTable.__struct_fields__ else ()
     for key, value in values_of(table).items():
         if key in Grants.__struct_fields__ and field in ("grants", "service"):
+            alone: dict[str, Any] = {"resolve": ("*",), key: value}
             try:
-                validate_grants(Grants(**{"resolve": ("*",), key: value}))
+                validate_grants(Grants(**alone))
             except Invalid:
                 return (key,)
     return ()

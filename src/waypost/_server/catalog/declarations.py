@@ -80,9 +80,9 @@ def stored_keys(catalog: Catalog) -> list[EntryKey]:
     """Return the key of every entry. The trust rules are in the order of their priority."""
     table, access = catalog.declarations, catalog.identities
     keys: list[EntryKey] = [("services", name) for name in table.services]
-    keys += [("namespaces", name) for name in table.namespaces]
-    keys += [("identities", name) for name in access.by_name if not rule_name_of(name)]
-    keys += [("trust", rule.name) for rule in oldest_first(access.rules.values())]
+    keys.extend(("namespaces", name) for name in table.namespaces)
+    keys.extend(("identities", name) for name in access.by_name if not rule_name_of(name))
+    keys.extend(("trust", rule.name) for rule in oldest_first(access.rules.values()))
     return keys
 
 

@@ -175,7 +175,7 @@ class CallRouter(ServiceNames):
         _shared.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
-        state = {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
+        state: dict[str, Any] = {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
         state.pop("own_lane", None)  # The copy may run in another process.
         return state
 

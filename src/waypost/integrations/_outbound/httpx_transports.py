@@ -235,7 +235,7 @@ class _AnyTransport:
 
     def _marked(self, request: Any, mark: Mark) -> Any:
         """Return a marked copy of a request, so that no redirect takes the mark to another host."""
-        marked: Any = object.__new__(type(request))
+        marked: Any = object.__new__(request.__class__)
         marked.__dict__.update(request.__dict__)
         headers = with_baggage(request.headers.raw, mark.baggage)
         marked.headers = self._library.module.Headers(headers)

@@ -260,7 +260,9 @@ class CatalogView:
             whole._by_address if whole else [InstanceIndex(each, addresses_of) for each in sites]
         )
         self._reads = reads.across_sites(regions)
-        self._variants = {(regions, namespace): self}
+        self._variants: dict[tuple[frozenset[str], Namespace], CatalogView] = {
+            (regions, namespace): self
+        }
         self._cache: _Cache = whole._cache if whole else _Cache(reads)
         self._regions, self._namespace = regions, namespace
         self._whole = whole

@@ -163,9 +163,11 @@ class AuditTrail:
                 lines.append(_Line(time, revision, by.name, by.protocol, by.address, did))
             for author, source, change, entry in applied.configured:
                 if author.name:
-                    did = [_entry_fields(source, change, entry)]
+                    fields = _entry_fields(source, change, entry)
                     lines.append(
-                        _Line(time, revision, author.name, author.protocol, author.address, did)
+                        _Line(
+                            time, revision, author.name, author.protocol, author.address, [fields]
+                        )
                     )
             self._unwritten.append(_encode_lines(lines))
 

@@ -75,7 +75,7 @@ class Automatic:
     ) -> RoutingRule | None:
         """Return the rule with the versions that are held now, or None if it lists them already."""
         versions, usable = _versions(fleet), fleet.usable
-        called = next(iter(tiers_of(rule, filter(usable.__getitem__, versions))), [])
+        called = next(iter(tiers_of(rule, filter(usable.__getitem__, versions))), ())
         in_use = rule.versions_in_use.union(called)
 
         def is_waiting(version: str) -> bool:

@@ -93,7 +93,7 @@ def within_capacity(returned: RoutingRule, share_max: float, usable: Counter[str
     excess = max(0.0, round(100 - 100 * OVERLOAD_MAX * count / initial, 1))
     # Without any old instance, the calls reach the new version as the last resort.
     share = min(share_max, excess) if count and usable[rollout.version] else 0.0
-    called = next(iter(tiers_of(with_share(returned, rollout, share), +usable)), [])
+    called = next(iter(tiers_of(with_share(returned, rollout, share), +usable)), ())
     warning = ""
     if not count and rollout.version in called:
         warning = _NO_OLD_VERSION
