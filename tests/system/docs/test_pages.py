@@ -1,13 +1,15 @@
 """Run the examples in the documentation, and check its links."""
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
-from tests.system.docs.runner import blocks_of, run_page
+from tests.support.processes import Process, run_process
+from tests.system.docs.runner import blocks_of, environment, run_page
 
 ELSEWHERE = {
     "README.md": "tests/system/platforms/test_laptop.py",
@@ -76,3 +78,21 @@ def test_no_text_suggests_installing_from_a_package_index() -> None:
     sources = [*(ROOT / "src").rglob("*.py"), *(ROOT / page for page in (*PAGES, "README.md"))]
 
     assert [str(path) for path in sources if command.search(path.read_text())] == []
+
+
+@pytest.mark.parametrize("server", ["uvicorn", "flask"])
+def test_home_page_example_works(server: str, tmp_path: Path) -> None:
+    page = (ROOT / "docs/index.md").read_text()
+    for name, code in re.findall(r'(?s)```python title="(\S+)"\n(.*?)```', page):
+        (tmp_path / name).write_text(code)
+    [command] = re.findall(rf"Run it with `({server} .*)`", page)
+
+    with (
+        private_loopback(),
+        environment(tmp_path) as env,
+        Process(command.split(), cwd=tmp_path, env=env) as provider,
+    ):
+        provider.expect(lambda: "Waypost registered" in provider.err, "it has registered")
+        called = run_process([sys.executable, "call.py"], cwd=tmp_path, env=env)
+
+    assert called.out == "{'name': 'tea'}\n", called
