@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.processes import FREE_PORTS, Cli, Result
 from waypost._cli import exits
-from waypost._cli.main import COMMANDS, SERVER_COMMANDS
+from waypost._cli.main import ALIASES, COMMANDS, SERVER_COMMANDS
 
 PYTHON = os.environ.get("BASE_PYTHON", sys.executable)
 RESTRICTED_PYTHON = str(Path(__file__).with_name("restricted_python.py"))
@@ -105,17 +105,17 @@ def test_help_lists_every_command(base: BaseInstall) -> None:
     result = base.run("--help")
 
     assert result.code == 0, result
-    assert [name for name in COMMANDS if f"\n  {name} " not in result.out] == []
+    assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set(ALIASES)
 
 
 def test_help_marks_server_commands(unix: BaseInstall) -> None:
     base_help, full_help = (" ".join(each.run("--help").out.split()) for each in (unix, unix.cli))
 
     assert base_help.count(" Requires waypost[server].") == len(SERVER_COMMANDS)
-    assert (
-        base_help.partition("Commands:")[2].replace(" Requires waypost[server].", "")
-        == (full_help.partition("Commands:")[2])
+    base_commands, full_commands = (
+        each.split("Get started:")[1] for each in (base_help, full_help)
     )
+    assert base_commands.replace(" Requires waypost[server].", "") == full_commands
 
 
 def test_plain_classes_and_integrations_make_calls(base: BaseInstall) -> None:
