@@ -36,9 +36,11 @@ def described() -> dict[str, Any]:
     plan = schema["components"]["schemas"]["RolloutBody"]["properties"]
     plan["steps"]["enum"] = [[1e-9], [1, 10, 50, 100], list(range(1, RULE_ITEMS_MAX + 1))]
     del plan["steps"]["default"], plan["deadline_ms"], plan["check_url"], plan["notify_url"]
-    for path in ("/api/v1/services", "/api/v1/services/{service}"):
-        parameters = schema["paths"][path]["get"]["parameters"]
-        parameters[:] = [each for each in parameters if each["name"] != "site"]
+    # Traefik's parent routers must be as many as the services.
+    omitted = {"services": "site", "services/{service}": "site", "traefik": "parent"}
+    for path, name in omitted.items():
+        parameters = schema["paths"][f"/api/v1/{path}"]["get"]["parameters"]
+        parameters[:] = [each for each in parameters if each["name"] != name]
     return schema
 
 
