@@ -45,6 +45,7 @@ def exported(cli: Cli, server: str) -> Path:
     return file
 
 
+@pytest.mark.timeout(600)  # The long variant takes about two minutes.
 @pytest.mark.parametrize("examples", [15, pytest.param(1_000, marks=pytest.mark.prove)])
 def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
     schema = cli.run("export", "--schema").out
