@@ -107,7 +107,7 @@ class RegistryHttp:
         The token is included only over TLS or loopback.
         """
         host, port, tls = self._node
-        # The second header tells the node that names are complete, whatever the token's namespace.
+        # The second header marks the names as complete, so the node ignores the token's namespace.
         headers = {"Connection": "close", "X-Waypost-Console": "proxy"}
         if self._token and (tls is not None or is_loopback(host)):
             headers["Authorization"] = f"Bearer {self._token}"

@@ -1,4 +1,4 @@
-"""Tell a crash of this process from a planned stop, so that the registry can report it."""
+"""Distinguish a crash of this process from a planned stop, so the registry can report it."""
 
 import sys
 import threading

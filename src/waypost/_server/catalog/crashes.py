@@ -1,6 +1,6 @@
 """Remember the services whose last instance has crashed, so that every node reports them as down.
 
-An instance has crashed if it was removed although nobody asked for that: its lease expired, its
+An instance has crashed if it was removed without a request to remove it: its lease expired, its
 check or its agent stayed dead, or its provider reported a crash. A drained instance was already
 being stopped, and an instance in a lane is an experiment, so neither counts.
 

@@ -39,7 +39,7 @@ def note_declared(catalog: Catalog, name: ServiceName) -> None:
             records = filter(is_resolvable, catalog.records(name))
             _adopt(catalog, name, Counter(record.instance.version for record in records))
     elif rule is not None and releases.is_adopted:
-        # Nobody has chosen these shares, and they would keep all later versions without calls.
+        # No operator has chosen these shares, and they would keep later versions without calls.
         retired = {version: 0.0 for version, share in rule.shares.items() if not share}
         if retired != rule.shares:
             _store(catalog, name, replace(rule, shares=retired) if retired else None)

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.namespace import NO_NAMESPACE
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import (
     Failure,
@@ -58,8 +59,6 @@ _SILENT_MS: Final = 1_000
 
 The value spans many heartbeat intervals, so a single late heartbeat has no effect.
 """
-NO_NAMESPACE: Final = "/"
-"""The namespace filter that selects the services without a namespace."""
 _NAMESPACES_MAX: Final = 1_000
 """The number of namespaces in the overview. A longer list would be useless in a menu."""
 
