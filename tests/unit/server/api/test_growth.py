@@ -19,6 +19,11 @@ from waypost._server.api.rest.app import RestApi
 from waypost._server.runtime import scheduler
 
 FEW, MANY = 100, 6_400
+READS_HISTORY = "GET /api/v1/releases/ten"
+"""An uncached request whose cost rises with each round, because each round adds to the history.
+
+Only the first round has its lowest cost, so that round needs several samples.
+"""
 
 
 @pytest.fixture
@@ -55,7 +60,8 @@ async def costs(
         found: dict[str, list[tuple[int, int]]] = {}
         for _ in range(rounds):
             for name, operation in operations(clients):
-                found.setdefault(name, []).append(await calls_of(operation))
+                for _ in range(5 if name == READS_HISTORY else 1):
+                    found.setdefault(name, []).append(await calls_of(operation))
         clients.__exit__()
         return {name: min(each) for name, each in found.items()}
 
