@@ -13,6 +13,7 @@ import httpx2
 import pytest
 
 from tests.support.nodes import LocalServer, running_server
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 CLOCK = "/mcp/com.example/clock"
@@ -41,7 +42,7 @@ class ScriptedReplica:
     """An MCP server or A2A agent that passes its checks unless ``check_response`` is changed."""
 
     def __init__(self) -> None:
-        self.port = 0
+        self.port = free_port()  # No other test may take the port after ``kill``.
         self.path = ""
         """The path of the replica's instance in the REST API."""
         self.check_response = http_response(
@@ -57,7 +58,6 @@ class ScriptedReplica:
 
     async def start(self) -> None:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
 
     def kill(self) -> None:
         self._server.close()

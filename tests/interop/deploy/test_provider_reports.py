@@ -43,7 +43,7 @@ async def served(
     line = SERVERS[server].replace("PORT", str(port)).replace("CONFIG", str(config))
     program, *arguments = line.split()
     async with (
-        provider_reports() as reports,
+        provider_reports(native_port=free_port()) as reports,  # One test restarts it.
         httpx.AsyncClient(
             base_url=f"http://127.0.0.1:{port}", headers={"connection": "close"}, timeout=TIMEOUT_S
         ) as client,

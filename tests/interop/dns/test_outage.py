@@ -12,7 +12,7 @@ from tests.interop.dns.programs import Backends, Proxy, Registry
 from tests.interop.dns.sid import current
 from tests.support.downloads import installed
 from tests.support.paths import ROOT
-from tests.support.ports import free_ports
+from tests.support.ports import free_port, free_ports
 from tests.support.waiting import poll_until
 
 PAGE = ROOT / "docs/reference/apis/dns.md"
@@ -88,7 +88,7 @@ def test_proxies_keep_serving_through_a_two_minute_outage(tmp_path: Path) -> Non
         return shares_in(proxy.calls(80), expected.total()) == expected
 
     with contextlib.ExitStack() as proxies, Backends(*shares):
-        with Registry() as registry:
+        with Registry(dns_port=free_port()) as registry:
             for number, ((host, port), weight) in enumerate(shares.items()):
                 registry.register(f"o-{number}", host, port, SERVICE, weight=weight)
             haproxy = proxies.enter_context(haproxy_of(tmp_path / "haproxy", registry.dns))

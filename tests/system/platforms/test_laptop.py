@@ -169,6 +169,8 @@ def test_demo_passes(machine: Machine) -> None:
     output = machine.waypost(*command.split()).finish()
 
     assert re.search(r"\b(\d+) of \1 checks passed", output)
+    (port,) = re.findall(r"started on \S+:(\d+)", output)
+    assert int(port) < 32_768, "Any socket could take this port while the registry restarts."
 
 
 def test_registry_serves_its_apis_and_stops_on_ctrl_c(machine: Machine) -> None:

@@ -1,12 +1,12 @@
-"""Port allocation for processes that need each other's addresses before they start.
+"""Port allocation for processes that need an address before they start, or keep it over a restart.
 
 The ports are below the ephemeral range, which starts at 32768 on Linux and 49152 elsewhere (RFC
-6335, section 6). An outgoing connection therefore cannot take a port before its process binds it.
+6335, section 6). Neither an outgoing connection nor a server that requests port 0 can therefore
+take a port while its process is down.
 """
 
 import atexit
 import socket
-import sys
 from collections import deque
 from random import Random
 from typing import Final
@@ -43,18 +43,17 @@ def free_ports(count: int) -> list[int]:
 def _reserve(port: int) -> None:
     """Reserve a port, so that other processes that use this module do not pick the same port.
 
-    The reservation is a Unix socket in Linux's abstract namespace (see unix(7)). It stays in place
-    while a server on the port restarts, and is released when this process exits. Raise ``OSError``
-    if the port is already reserved.
+    The reservation is a UDP socket in the range above the port, where nodes use only TCP. It stays
+    in place while a server on the port restarts, and is released when this process exits. Raise
+    ``OSError`` if the port is already reserved.
     """
-    if sys.platform == "linux":
-        reservation = socket.socket(socket.AF_UNIX)
-        try:  # A socket that listens would delay each hook that searches this process for a server.
-            reservation.bind(f"\0waypost-{port}")
-        except OSError:
-            reservation.close()
-            raise
-        _reserved.append(reservation)
-        atexit.register(_reserved[-1].close)
-        if len(_reserved) > _RESERVED_MAX:
-            _reserved.popleft().close()
+    reservation = socket.socket(type=socket.SOCK_DGRAM)
+    try:
+        reservation.bind(("127.0.0.1", port + 1000))
+    except OSError:
+        reservation.close()
+        raise
+    _reserved.append(reservation)
+    atexit.register(reservation.close)
+    if len(_reserved) > _RESERVED_MAX:
+        _reserved.popleft().close()

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from waypost._cli.demo.ports import free_ports
 from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until_given
 from waypost._cli.demo.provider import FAULTY
 from waypost._cli.demo.screen import DemoScreen, ms_since, s_since
@@ -17,7 +18,6 @@ from waypost._cli.demo.traffic import Sample, Traffic
 from waypost._client.connect import connect
 from waypost._client.registry import Registry
 from waypost._client.service import Service
-from waypost._protocol.host_port import split_host_port
 from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
@@ -79,6 +79,7 @@ class _Scenario:
         self._registry: Registry
         self._service: Service
         self._traffic: Traffic
+        (self._port,) = free_ports(1)  # The registry needs the same port after its restart.
         self.server = ""
 
     async def begin(self) -> None:
@@ -86,7 +87,7 @@ class _Scenario:
         screen = self._screen
         screen.act("1. Start a registry, two providers and a consumer")
         began = time.monotonic()
-        self._registry_process = await self._processes.start_registry()
+        self._registry_process = await self._processes.start_registry("--port", str(self._port))
         self.server = self._registry_process.ready["native"]
         ready = ms_since(began)
         screen.narrate(
@@ -206,8 +207,7 @@ class _Scenario:
     async def _restart_the_registry(self) -> None:
         screen = self._screen
         began = time.monotonic()
-        port = str(split_host_port(self.server)[1])
-        self._registry_process = await self._processes.start_registry("--port", port)
+        self._registry_process = await self._processes.start_registry("--port", str(self._port))
         ready = ms_since(began)
         screen.narrate(
             f"The registry (pid {self._registry_process.process.pid}) restarted in {ready}"
