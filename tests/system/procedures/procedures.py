@@ -34,6 +34,8 @@ SCENARIOS: dict[str, list[Procedure]] = {
 }
 TESTED: set[str] = set()
 """The headings of the sections that have a procedure."""
+FAILED = "Failed in "
+"""The start of the line with the failed step and its error."""
 
 
 def procedure(scenario: str, *headings: str) -> Callable[[Procedure], None]:
@@ -638,7 +640,8 @@ def main(scenario: str, directory: str) -> None:
             began = time.monotonic()
             try:
                 step(m)
-            except BaseException:
+            except BaseException as error:
+                print(f"{FAILED}{step.__name__}: {error!r}")
                 for log in sorted(Path().glob("*.log")):
                     print(f"--- {log}", *log.read_text().splitlines()[-15:], sep="\n")
                 raise

@@ -9,7 +9,7 @@ from tests.support.namespaces import run_in_namespace
 from tests.support.paths import ROOT
 from tests.system.procedures.guides import GUIDES, commands, sections
 from tests.system.procedures.one_machine import HEADING
-from tests.system.procedures.procedures import SCENARIOS, TESTED
+from tests.system.procedures.procedures import FAILED, SCENARIOS, TESTED
 
 OVERVIEWS = {
     "Change a running cluster",
@@ -51,7 +51,8 @@ TRIALS = {
 def test_procedures_work_on_secured_cluster(scenario: str, tmp_path: Path) -> None:
     result = run_in_namespace("tests.system.procedures.procedures", scenario, tmp_path)
     print(result.out)
-    assert result.code == 0
+    if result.code != 0:  # A summary may show only the start of the message.
+        pytest.fail(FAILED + result.out.partition(FAILED)[2], pytrace=False)
 
 
 @pytest.mark.timeout(300)

@@ -36,6 +36,7 @@ from waypost._server.pki.cluster_secret import (
     generate_invite,
 )
 from waypost._server.pki.node_keys import NodeKeys, secret_path
+from waypost._server.registry.writes.forwarding import Forwarding
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     MEMBER,
@@ -281,6 +282,29 @@ async def test_only_one_of_two_concurrent_rotations_succeeds(tmp_path: Path) -> 
         assert [frame[0] for frame in frames].count(wire.ALLOWED) == 1, frames
         await wait_for_links(cluster)
         assert cluster.up["a"].node.catalog.trust.fingerprint == cluster.up["c"].node.fingerprint
+
+
+async def test_change_of_settings_is_applied_once_if_the_leader_is_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start(**secret(cluster))
+        leader = await cluster.leader()
+        follower = next(server for name, server in cluster.up.items() if name != leader)
+        await allow(follower, "orders")
+        identities = follower.node.catalog.identities
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Forwarding, "forwarded", lambda *_: None)  # Lose the leader's response.
+            rotation = asyncio.create_task(
+                administer(follower, "rotate", "orders", sha256=sha256_of("new"), ms=60_000)
+            )
+            await wait_until(lambda: len(identities.by_name["orders"].credentials) == 2)
+            applied = identities.by_name["orders"]
+            await cluster.kill(leader)
+        await rotation
+
+        assert identities.by_name["orders"] == applied
 
 
 async def test_rotation_is_confirmed_despite_an_access_change(

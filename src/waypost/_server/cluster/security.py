@@ -311,5 +311,6 @@ class ClusterSecurity:
         return "" if not found else "invite" if found[0].is_invited else "secret"
 
     async def _commit(self, principal: Principal, commands: list[Command]) -> None:
-        for outcome in (await write_for(self._node, principal, commands)).outcomes:
+        done = await write_for(self._node, principal, commands, is_repeated=True)
+        for outcome in done.outcomes:
             unwrap(outcome)

@@ -68,7 +68,7 @@ class OverrideOperations:
         require(command)
         await self._node.barrier()
         validate_override(self._node.catalog, command)
-        done = await self._registry.write([command])
+        done = await self._registry.write_setting([command])
         unwrap(done.outcomes[0])
         return done.revision
 

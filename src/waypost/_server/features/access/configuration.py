@@ -85,7 +85,7 @@ class ConfigurationOperations:
             command = await self._admit(command, writes, is_diff=request.action == "diff")
         if request.action == "diff" or not any(change.is_write for change in changes):
             return result
-        unwrap((await self._registry.write([command])).outcomes[0])
+        unwrap((await self._registry.write_setting([command])).outcomes[0])
         if any(change.kind == "trust" and change.is_write for change in changes):
             await self._identities.purge_revoked()
         return replace(result, warnings=await self._warnings(command, writes))

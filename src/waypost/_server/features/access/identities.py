@@ -238,7 +238,7 @@ class IdentityOperations:
         )
 
     async def _commit(self, *commands: Command) -> int:
-        done = await self._registry.write(list(commands))
+        done = await self._registry.write_setting(list(commands))
         return max(map(unwrap, done.outcomes))
 
     def _require_admin(self, *, or_viewer: bool) -> None:

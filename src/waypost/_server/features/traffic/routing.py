@@ -75,7 +75,7 @@ class RoutingOperations:
             Rejected: A condition of ``SetRouting`` does not hold, or a quota is exceeded.
         """
         command = SetRouting(validate_service(service), rule and validate_rule(rule), cas)
-        done = await self._registry.write([command])
+        done = await self._registry.write_setting([command])
         unwrap(done.outcomes[0])
         return done.revision
 

@@ -10,6 +10,7 @@ coroutines of ``NodeRegistry``.
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from secrets import token_hex
 from typing import Final
 
 import msgspec
@@ -22,6 +23,7 @@ from waypost._protocol.commands import (
     Command,
     Deregister,
     Detach,
+    Origin,
     Register,
     RegisterChecked,
     RemoveMachine,
@@ -357,6 +359,14 @@ class NodeRegistry:
         """
         return await write_for(self.node, PRINCIPAL.get(), commands)
 
+    async def write_setting(self, commands: list[Command]) -> Outcomes:
+        """Commit commands like ``write``, but send them to the next leader if the leader is lost.
+
+        After an unknown outcome, an operator would have to check a change of the settings by hand.
+        Such changes are rare, so each can have a client id with which it is applied only once.
+        """
+        return await write_for(self.node, PRINCIPAL.get(), commands, is_repeated=True)
+
     async def write_as_node(self, commands: list[Command]) -> Outcomes:
         """Commit commands with the node's own authority, whatever the current principal may do."""
         return await write_for(self.node, None, commands)
@@ -434,18 +444,22 @@ class NodeRegistry:
         return 0 if address is None else split_host_port(address)[1]
 
 
-async def write_for(node: Node, principal: Principal | None, commands: list[Command]) -> Outcomes:
-    """Commit commands on behalf of a principal (see ``NodeRegistry.write``)."""
+async def write_for(
+    node: Node, principal: Principal | None, commands: list[Command], *, is_repeated: bool = False
+) -> Outcomes:
+    """Commit commands for a principal (see ``NodeRegistry.write`` and ``write_setting``)."""
     if principal is not None:
         principal.require(commands)
     for command in commands:
         validate_fields(command)
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
     request_id, done = node.awaited.expect()
+    client = token_hex(8) if is_repeated else None
     if principal is None:
-        node.offer(encode_part(commands), node.awaited, request_id, None, PROTOCOL.get())
+        origin = Origin(client, request_id) if client else None
+        node.offer(encode_part(commands), node.awaited, request_id, origin, PROTOCOL.get())
     else:
-        principal.offer(commands, node.awaited, request_id, None, PROTOCOL.get())
+        principal.offer(commands, node.awaited, request_id, client, PROTOCOL.get())
     return await done
 
 
