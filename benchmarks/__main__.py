@@ -2,12 +2,13 @@
 
 deployed  secured clusters compared with etcd and Consul: the first table of RESULTS.md
           (has its own options; see ``python -m benchmarks deployed --help``)
-capacity  the CPU time and memory of an instance, a client, a watch and a check on a secured node
+fleet     thousands of secured clients: their cost, the failure of a node, and learners
+          (has its own options; see ``python -m benchmarks fleet --help``)
+capacity  the CPU time and memory of an instance, a request, a watch and a check on a secured node
 etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
 cluster   three nodes compared with a three-member etcd cluster (same requirements)
 failover  the write outage after the leader is killed, compared with etcd
 crash     detection of a killed provider, fan-out to 1,000 watchers, and 100 registry crashes
-crowd     how fast 20,000 secured clients register, and whether they survive the leader's loss
 idle      the CPU time of an idle secured client, in the client and in the node
 tls       a secured cluster under a handshake flood, a node failure and a revocation
           (with --against, the CPU time per request with and without TLS)
@@ -43,12 +44,12 @@ from collections.abc import Collection
 
 NAMES = (
     "deployed",
+    "fleet",
     "capacity",
     "etcd",
     "cluster",
     "failover",
     "crash",
-    "crowd",
     "idle",
     "tls",
     "dns",
@@ -72,8 +73,8 @@ NAMES = (
 
 
 def main() -> int:
-    if sys.argv[1:2] == ["deployed"]:
-        return importlib.import_module("benchmarks.deployed").main(sys.argv[2:])
+    if sys.argv[1:2] in (["deployed"], ["fleet"]):
+        return importlib.import_module(f"benchmarks.{sys.argv[1]}").main(sys.argv[2:])
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description=__doc__,

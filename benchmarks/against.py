@@ -102,6 +102,20 @@ def checked_out(commit: str) -> Iterator[Build]:
             subprocess.run([*git, "remove", "--force", str(root)], check=True)
 
 
+@contextlib.contextmanager
+def both(name: str, other: str) -> Iterator[tuple[Build, Build]]:
+    """Yield this build and another one, which is a commit or a checkout that has a ``.venv``.
+
+    For a checkout, nothing is installed, and this build runs in the current environment.
+    """
+    root = Path(other).resolve()
+    if (python := root / ".venv/bin/python").exists():
+        yield Build(name, ROOT, sys.executable), Build(root.name, root, str(python))
+    else:
+        with installed(name, ROOT) as here, checked_out(other) as build:
+            yield here, build
+
+
 def _rate_and_p99(name: str, per_second: float, p99_ms: float, *_: float) -> Speeds:
     return {name: per_second, f"{name}: 1/p99": 1000 / p99_ms}
 

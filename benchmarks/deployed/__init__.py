@@ -2,7 +2,7 @@
 
 The benchmark needs the Debian packages etcd-server, wrk, gcc, libssl-dev and openssl, and takes
 about 12 minutes. Set WAYPOST_BENCH_ETCD to a comma-separated list of etcd executables. The targets
-refer to the first one, and the etcd engine runs on the last one. Consul is included if it is on the
+refer to the last one, on which the etcd engine also runs. Consul is included if it is on the
 PATH or in WAYPOST_BENCH_CONSUL.
 """
 
@@ -21,7 +21,7 @@ from benchmarks.deployed import report, servers
 from benchmarks.deployed.report import ON_ETCD, OURS, UNSECURED, Figures, Key
 from benchmarks.servers import etcd_version, ours
 
-BASELINE = "9488466"
+BASELINE = "be2815c5"
 """The commit to which the targets refer."""
 HTTPS_ROWS = ("register", "consul", "renew", "resolve")
 ROWS = (*HTTPS_ROWS, "native", "idle", "startup")
@@ -35,10 +35,7 @@ def main(arguments: Sequence[str] = ()) -> int:
     etcds = {
         f"etcd {etcd_version(program).split()[-1]}": program for program in options.etcd_programs
     }
-    with (
-        against.installed(OURS, against.ROOT) as here,
-        against.checked_out(options.against) as other,
-    ):
+    with against.both(OURS, options.against) as (here, other):
         if ON_ETCD in options.nodes:
             for build in (here, other):
                 build.run("-m", "pip", "install", "--quiet", "grpcio")
@@ -61,7 +58,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=2, help="the duration of each load")
-    parser.add_argument("--against", metavar="COMMIT", default=BASELINE)
+    parser.add_argument("--against", default=BASELINE, help="a commit, or a checkout with a .venv")
     parser.add_argument(
         "--write", action="store_true", help="update RESULTS.md, its chart and the README"
     )

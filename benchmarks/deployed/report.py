@@ -47,7 +47,7 @@ class Run(NamedTuple):
     rounds: list[Figures]
     commit: str
     etcds: list[str]
-    """The names of the etcd sides. Targets refer to the first one."""
+    """The names of the etcd sides. Targets refer to the last one."""
 
     @property
     def others(self) -> list[str]:
@@ -66,29 +66,31 @@ class Row(NamedTuple):
     """The median of each side."""
     ratios: dict[str, float]
     """For each other side, the median of the per-round ratios of this build to that side."""
-    target: tuple[str, float] | None
-    """A side and the limit for the ratio to it."""
+    targets: dict[str, float]
+    """The limit for the ratio to each side that has one."""
+
+    def meets(self, side: str) -> bool:
+        ratio, limit = self.ratios[side], self.targets[side]
+        return ratio <= limit if self.kind in _COST_UNITS else ratio >= limit
 
     @property
     def is_met(self) -> bool:
-        if self.target is None:
-            return True
-        side, limit = self.target
-        return (
-            self.ratios[side] <= limit if self.kind in _COST_UNITS else self.ratios[side] >= limit
-        )
+        return all(map(self.meets, self.targets))
+
+
+def _targets(run: Run, kind: str, setup: str) -> dict[str, float]:
+    if kind in _COST_UNITS:
+        return {run.commit: 2 - _NO_LOSS}
+    if kind == "native":
+        return {run.commit: _NO_LOSS, UNSECURED: 0.75}
+    # A write to the etcd engine includes a write to etcd, which this code cannot make faster.
+    if kind in ("renew", "resolve") or setup == ON_ETCD:
+        return {run.commit: _NO_LOSS}
+    to_etcd = {run.etcds[-1]: 1.4 if setup == "1" else 2} if kind == "register" else {}
+    return {run.commit: 1.6, **to_etcd}
 
 
 def rows(run: Run) -> Iterator[Row]:
-    targets = {
-        "register": (run.etcds[0], 3),
-        "consul": (run.etcds[0], 3),
-        "renew": (run.etcds[0], 5),
-        "resolve": (run.commit, _NO_LOSS),
-        "native": (UNSECURED, 0.75),
-        "idle": (run.commit, 0.25),
-        "startup": (run.commit, 0.5),
-    }
     for kind, title in _TITLES.items():
         for key in run.rounds[0]:
             row_kind, _, variant = key.row.partition(": ")
@@ -102,9 +104,8 @@ def rows(run: Run) -> Iterator[Row]:
                 side: statistics.median(figures[key] / figures[other] for figures in run.rounds)
                 for side, other in keys.items()
             }
-            # A write to the etcd engine includes a write to etcd, so it has no target.
-            target = None if (kind, key.setup) == ("register", ON_ETCD) else targets[kind]
-            yield Row(kind, title.format(variant), key.setup, values, ratios, target)
+            targets = _targets(run, kind, key.setup)
+            yield Row(kind, title.format(variant), key.setup, values, ratios, targets)
 
 
 def _times(ratio: float) -> str:
@@ -123,14 +124,12 @@ def table(run: Run) -> str:
             f"{row.values[side]:,.0f} ({_times(row.ratios[side])})" if side in row.values else ""
             for side in run.others
         ]
-        verdict = ""
-        if row.target is not None:
-            side, limit = row.target
-            sign = "≤" if row.kind in _COST_UNITS else "≥"
-            result = f"{row.ratios[side]:.2f}"
-            verdict = f"{sign} {limit:g} {_TIMES} {side}: "
-            verdict += f"{result}, met" if row.is_met else f"**{result}, missed**"
-        lines.append([*cells, verdict])
+        sign, verdicts = "≤" if row.kind in _COST_UNITS else "≥", []
+        for side, limit in row.targets.items():
+            ratio = f"{row.ratios[side]:.2f}"
+            result = f"{ratio}, met" if row.meets(side) else f"**{ratio}, missed**"
+            verdicts.append(f"{sign} {limit:g} {_TIMES} {side}: {result}")
+        lines.append([*cells, "; ".join(verdicts)])
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 

@@ -8,6 +8,7 @@ import contextlib
 import json
 import os
 import ssl
+import string
 import subprocess
 import tempfile
 import urllib.error
@@ -91,11 +92,36 @@ class Server(NamedTuple):
     """For etcd, the options with which a Waypost node stores its log there."""
     native: str = ""
     connection_string: str = ""
+    """For Waypost, a token and the addresses of the members."""
     pids: Sequence[int] = ()
-    """For Waypost, the process ids of the nodes, starting with the leader."""
+    """The ids of the first processes. For Waypost, the leader comes first."""
+    nodes: Sequence["Node"] = ()
+    """For Waypost, the members and then the learners."""
 
 
-class _Processes(contextlib.ExitStack):
+class Node:
+    """A Waypost node that can be killed and started again."""
+
+    def __init__(self, processes: "Processes", name: str) -> None:
+        self.name = name
+        self._processes = processes
+        port, https = free_ports(2)
+        self.native, self.url = f"127.0.0.1:{port}", f"https://127.0.0.1:{https}"
+        self.options = [f"--name={name}", f"--port={port}", f"--https-port={https}"]
+        self.process: subprocess.Popen[bytes]
+
+    def start(self, python: str) -> None:
+        self.process = self._processes.start(python, "-m", "waypost", "serve", *self.options)
+
+    def wait_until_ready(self) -> None:
+        _eventually(Endpoint(self.url).is_ready, f"node {self.name}")
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+class Processes(contextlib.ExitStack):
     """Server processes that share a temporary directory and are killed on exit."""
 
     def __init__(self) -> None:
@@ -105,11 +131,11 @@ class _Processes(contextlib.ExitStack):
         self._log = self.enter_context((self.directory / "log").open("ab"))
         self.push(self._show_log)
 
-    def start(self, *command: str) -> int:
+    def start(self, *command: str) -> "subprocess.Popen[bytes]":
         process = subprocess.Popen(command, stdout=self._log, stderr=self._log, cwd=self.directory)
         self.callback(process.wait)
         self.callback(process.kill)
-        return process.pid
+        return process
 
     def certificate(self) -> tuple[str, str]:
         """Create a self-signed certificate, and return its path and the path of its key."""
@@ -139,13 +165,15 @@ def _eventually(attempt: Callable[[], Any], what: str) -> Any:
 
 
 @contextlib.contextmanager
-def waypost(python: str, nodes: int, *options: str) -> Iterator[Server]:
-    """Run a registry that enforces authentication. With ``--etcd``, its nodes have no disks."""
-    free = iter(free_ports(2 * nodes))
-    ports = {name: (next(free), next(free)) for name in NAMES[:nodes]}
-    members = ",".join(f"{name}=127.0.0.1:{native}" for name, (native, _) in ports.items())
+def waypost(python: str, members: int, *options: str, learners: int = 0) -> Iterator[Server]:
+    """Run a registry that enforces authentication.
+
+    With ``--etcd``, the nodes have no disks, and ``learners`` are further members.
+    """
     has_disk = "--etcd" not in options
-    with _Processes() as processes:
+    with Processes() as processes:
+        nodes = [Node(processes, name) for name in string.ascii_lowercase[: members + learners]]
+        first, cluster = nodes[0], ",".join(f"{n.name}={n.native}" for n in nodes[:members])
         (processes.directory / "secret").touch(0o600)
         (processes.directory / "secret").write_text(os.urandom(32).hex())
         secret = ("--secret-file", str(processes.directory / "secret"))
@@ -153,23 +181,23 @@ def waypost(python: str, nodes: int, *options: str) -> Iterator[Server]:
             # A baseline without this command creates the registry itself.
             init = python, "-m", "waypost", "cluster", "init", *options
             subprocess.run(init, capture_output=True, check=False)
-        pids = {
-            name: processes.start(
-                *(python, "-m", "waypost", "serve", "--name", name, *secret, *tls.HIGH_LIMITS),
-                *(f"--port={native}", f"--https-port={https}", "--http-port=0", "--dns-port=0"),
-                *("--without=nacos", *options),
-                *(("--data-dir", name) if has_disk else ()),
-                *(("--cluster", members) if has_disk and nodes > 1 else ()),
-            )
-            for name, (native, https) in ports.items()
-        }
-        urls = {name: f"https://127.0.0.1:{https}" for name, (_, https) in ports.items()}
-        for name, url in urls.items():
-            _eventually(Endpoint(url).is_ready, f"node {name}")
+        for node in nodes:
+            node.options += (*secret, *tls.HIGH_LIMITS, "--http-port=0", "--dns-port=0")
+            node.options += ("--without=nacos", *options)
+            if has_disk:
+                node.options += ("--data-dir", node.name)
+                if node not in nodes[:members]:
+                    node.options += ("--learner", "--join", first.native)
+                elif members > 1:
+                    node.options += ("--cluster", cluster)
+        for group in (nodes[:members], nodes[members:]):
+            for node in group:
+                node.start(python)
+            for node in group:
+                node.wait_until_ready()
 
         def run(*arguments: str) -> str:
-            server = ("--server", f"127.0.0.1:{ports['a'][0]}")
-            command = [python, "-m", "waypost", *arguments, *secret, *server]
+            command = [python, "-m", "waypost", *arguments, *secret, "--server", first.native]
             done = subprocess.run(command, capture_output=True, text=True, check=False)
             if done.returncode:
                 raise RuntimeError(f"'waypost {arguments[0]}' failed: {done.stderr}")
@@ -178,14 +206,14 @@ def waypost(python: str, nodes: int, *options: str) -> Iterator[Server]:
         run("secure", "--enforce", *(() if has_disk else ("--anyway",)))  # etcd has no users.
         connection_string = run("allow", "load", "--register=*", "--resolve=*")
         token = parse_connection_string(connection_string).token
-        status = Endpoint(urls["a"], token).request("GET", "/api/v1/status")
-        leader = status["leader"] if status["leader"] in urls else "a"
-        endpoint = Endpoint(urls[leader], token)
+        status = Endpoint(first.url, token).request("GET", "/api/v1/status")
+        leader = next((node for node in nodes if node.name == status["leader"]), first)
+        endpoint = Endpoint(leader.url, token)
         for number in range(10):
             endpoint.request("PUT", f"/api/v1/services/orders/instances/i{number}", INSTANCE % 80)
         _require_rejection(endpoint.url, "/api/v1/services/orders/instances/i0", INSTANCE % 80)
-        native, ordered = f"127.0.0.1:{ports[leader][0]}", [pids.pop(leader), *pids.values()]
-        yield Server(endpoint, _WAYPOST_LOADS, (), native, connection_string, ordered)
+        pids = [node.process.pid for node in sorted(nodes, key=lambda node: node is not leader)]
+        yield Server(endpoint, _WAYPOST_LOADS, (), leader.native, connection_string, pids, nodes)
 
 
 def _require_rejection(url: str, path: str, body: str) -> None:
@@ -211,16 +239,18 @@ def etcd(program: str, members: int) -> Iterator[Server]:
     """Run an etcd cluster that uses TLS for clients and between members."""
     urls = [f"https://127.0.0.1:{port}" for port in free_ports(2 * members)]
     clients, peers = urls[:members], dict(zip(NAMES, urls[members:], strict=False))
-    with _Processes() as processes:
+    with Processes() as processes:
         certificate, key = processes.certificate()
-        for client, (name, peer) in zip(clients, peers.items(), strict=True):
+        pids = [
             processes.start(
                 *(program, f"--name={name}", f"--data-dir={name}", "--log-level=error"),
                 *(f"--cert-file={certificate}", f"--key-file={key}", "--peer-auto-tls"),
                 *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
                 *(f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"),
                 f"--initial-cluster={','.join(map('='.join, peers.items()))}",
-            )
+            ).pid
+            for client, (name, peer) in zip(clients, peers.items(), strict=True)
+        ]
 
         def find_leader() -> Endpoint | None:
             for endpoint in map(Endpoint, clients):
@@ -246,7 +276,8 @@ def etcd(program: str, members: int) -> Iterator[Server]:
         loads = {
             name: f"'POST', '/v3/{path}', headers, '{body}'" for name, (path, body) in posts.items()
         }
-        yield Server(leader, loads, ("--etcd", ",".join(clients), "--etcd-ca", certificate))
+        options = "--etcd", ",".join(clients), "--etcd-ca", certificate
+        yield Server(leader, loads, options, pids=pids)
 
 
 @contextlib.contextmanager
@@ -254,7 +285,7 @@ def consul(program: str) -> Iterator[Server]:
     """Run one Consul server with TLS and ACLs."""
     token = os.urandom(16).hex()
     ports = dict(zip(("https", "serf_lan", "server"), free_ports(3), strict=True))
-    with _Processes() as processes:
+    with Processes() as processes:
         certificate, key = processes.certificate()
         config = {
             "ports": ports | dict.fromkeys(("http", "dns", "serf_wan", "grpc"), -1),

@@ -29,9 +29,9 @@ def test_ratio_is_the_median_of_the_ratios_within_each_round() -> None:
 
 
 def test_rates_must_exceed_their_targets_and_costs_must_stay_below() -> None:
-    missed = [(row.kind, row.setup) for row in report.rows(run_of((400, 100))) if not row.is_met]
+    missed = [(row.kind, row.setup) for row in report.rows(run_of((180, 100))) if not row.is_met]
 
-    assert missed == [("renew", "3"), ("renew", ON_ETCD), ("startup", "1")]
+    assert missed == [("register", "3"), ("startup", "1")]
 
 
 def test_writing_replaces_the_previous_figures_on_both_pages(tmp_path: Path) -> None:

@@ -1,0 +1,102 @@
+"""A process of Waypost clients: ``clients.py CONNECTION_STRING FIRST COUNT STEP``.
+
+The measured build runs this file as a script, so the file imports nothing from the benchmarks.
+"""
+
+import asyncio
+import contextlib
+import gc
+import logging
+import sys
+
+import waypost
+from waypost._client.channel import Channel
+from waypost._client.connect import connect_options
+from waypost._client.core import open_core
+from waypost._client.thread import client_loop_of
+
+STARTING_MAX = 20
+"""The number of clients that connect at the same time."""
+INSTANCES_PER_SERVICE = 10
+
+
+class Fleet:
+    """The clients with the given numbers. Each public method is a command."""
+
+    def __init__(self, stack: contextlib.AsyncExitStack, address: str, numbers: range) -> None:
+        self._stack, self._address, self._numbers = stack, address, numbers
+        self._watches: list[waypost.Watch] = []
+        self._writer: waypost.Registry | None = None
+        self._changes = self._removed = 0
+        self._counting: asyncio.Task[None]
+
+    async def _client(self) -> waypost.Registry:
+        return await self._stack.enter_async_context(waypost.connect(self._address, cache_dir=None))
+
+    async def _register(self, client: waypost.Registry, service: str, n: int, ttl: int) -> None:
+        await client.register(
+            service,
+            id=f"i-{n}",
+            host="127.0.0.1",
+            port=9,
+            ttl=ttl,
+            tags=["a", "b"],
+            meta={"v": "1"},
+        )
+
+    async def connect(self) -> None:
+        """Start the clients. Each registers an instance, and watches a service that all share."""
+        numbers = iter(self._numbers)
+
+        async def start_some() -> None:
+            for number in numbers:
+                client = await self._client()
+                self._watches.append(watch := client.watch("orders"))
+                await self._register(client, f"s{number // INSTANCES_PER_SERVICE}", number, 10)
+                await watch.ready()
+
+        await asyncio.gather(*(start_some() for _ in range(STARTING_MAX)))
+
+    async def change(self) -> None:
+        """Add an instance to the shared service, and wait until every client has the change."""
+        self._writer = self._writer or await self._client()
+        self._changes += 1
+        await self._register(self._writer, "orders", self._changes, 0)
+        for watch in self._watches:
+            await anext(watch)
+
+    async def pin(self) -> None:
+        """Keep all clients on the node to which they first connect."""
+        setattr(Channel, "leave", lambda _: None)  # noqa: B010
+
+    async def observe(self) -> None:
+        """Start counting the instances that are removed from any service."""
+        watch = (await self._client()).watch()
+        await watch.ready()
+
+        async def count() -> None:
+            async for change in watch:
+                self._removed += change.kind == "down"
+
+        self._counting = asyncio.create_task(count())
+
+    async def removed(self) -> int:
+        assert not self._counting.done(), "The watch for removals has ended."
+        return self._removed
+
+
+async def serve(address: str, numbers: range) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        fleet = Fleet(stack, address, numbers)
+        print("ready", flush=True)
+        while command := (await asyncio.to_thread(sys.stdin.readline)).strip():
+            print(await getattr(fleet, command)(), flush=True)
+
+
+if __name__ == "__main__":
+    logging.getLogger("waypost").setLevel(logging.CRITICAL)  # Lost connections are expected.
+    gc.disable()  # Collections would pause a process with thousands of clients for seconds.
+    # Start the clients on the client thread. From another thread, each of them would wait twice for
+    # an iteration of that busy loop, and only one could start at a time.
+    _first = open_core(connect_options("static:none=127.0.0.1:1"))
+    client_loop_of(_first).wait(serve(sys.argv[1], range(*map(int, sys.argv[2:]))))
