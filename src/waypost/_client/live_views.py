@@ -587,6 +587,11 @@ class LiveViews:
         for live_view in list(self.by_id.values()):
             await live_view.loaded()
 
+    def settle(self) -> None:
+        """Run the scheduled refresh of every view now, even if the view is being throttled."""
+        for live_view in list(self._by_service.values()):
+            live_view.settle(at_any_cost=True)
+
     def follow(self, name: str) -> LiveView:
         """Return the view for a name in the program, and start watching it if necessary.
 
@@ -726,8 +731,7 @@ class LiveViews:
 
     def close(self) -> None:
         """Close all watches, and wake any readers that are waiting for a change."""
-        for live_view in list(self._by_service.values()):
-            live_view.settle(at_any_cost=True)
+        self.settle()
         self.disconnected()
         for live_view in self._by_service.values():
             live_view.last_resort.stop()

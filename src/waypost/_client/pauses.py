@@ -120,6 +120,8 @@ class PauseDetector:
                 break
             await asyncio.wait([self._refresh], timeout=left_s)
             self.note_running()  # The process may have been paused again.
+        if abs(time() - self.used_at) >= QUIET_S:  # The users of other views will skip this method.
+            self._views.settle()
 
     @property
     def _is_refreshing(self) -> bool:

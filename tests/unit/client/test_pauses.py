@@ -248,6 +248,44 @@ async def test_call_that_reaches_no_instance_refreshes_the_view(
         assert (await call("POST", "http://orders/")).status == 200
 
 
+@pytest.mark.parametrize("name", ["httpx", "httpx async"])
+async def test_call_that_finds_no_instance_refreshes_the_view(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    async with (
+        replicas(count=1) as servers,
+        laptop(monkeypatch, servers.ports[0]) as machine,
+        caller(name, waypost.Balancer(machine.client)) as call,
+    ):
+        await call("POST", "http://orders/")
+        orders = machine.client.service("orders")
+        await machine.client.deregister("orders", "o")
+        await wait_until(lambda: not orders.records, "the view is empty")
+        machine.delay_s = 0.5
+        await machine.move(servers.ports[0])
+
+        assert (await call("POST", "http://orders/")).status == 200
+
+
+async def test_first_use_after_a_pause_ends_the_throttling_of_all_views(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with laptop(monkeypatch) as machine:
+        orders, other = machine.client.service("orders"), machine.client.service("other")
+        await other.ready()
+        live_view = core_of(machine.client).views.find("orders")
+        live_view._rests_until = time.monotonic() + 600  # A pause during a refresh has this effect.
+        await machine.move(2)
+        await wait_until(
+            lambda: [each.instance.port for each in list(live_view.view.records.values())] == [2]
+        )
+        machine.slept_s = 2 * pauses.QUIET_S
+
+        await other.ready()
+
+        assert orders.pick().port == 2
+
+
 @pytest.mark.usefixtures("long_wait")
 async def test_hung_node_is_skipped_after_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as hung:

@@ -35,15 +35,23 @@ class AsyncCall(HedgedCall[_R]):
 
     async def run(self) -> _R:
         timer, check = None, self._check
-        if self.may_hedge and (loop := any_loop.asyncio_loop()) is not None:
-            timer = self.route.timer
-            if timer is None or timer.loop is not loop:
-                timer = self.route.timer = HedgeTimer(loop)
-            self._timer = timer
-            self._waiter, self._context = asyncio.current_task(loop), copy_context()
-            timer.add(check, self.first_look_s())
         try:
-            response = await self._run_attempts(self.first(), self._first_limit_s)
+            try:
+                endpoint, limit_s = self.first(), self._first_limit_s
+            except Exception:
+                if self.may_be_outdated:
+                    await self.route.catch_up(self.ends_s - monotonic())
+                if not (self.may_be_outdated and self.has_others):
+                    raise
+                endpoint, limit_s = self.first(), self.limit_s()
+            if self.may_hedge and (loop := any_loop.asyncio_loop()) is not None:
+                timer = self.route.timer
+                if timer is None or timer.loop is not loop:
+                    timer = self.route.timer = HedgeTimer(loop)
+                self._timer = timer
+                self._waiter, self._context = asyncio.current_task(loop), copy_context()
+                timer.add(check, self.first_look_s())
+            response = await self._run_attempts(endpoint, limit_s)
         except BaseException as error:
             if self._hedge is None:
                 raise

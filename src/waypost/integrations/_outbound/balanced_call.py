@@ -83,7 +83,7 @@ class BalancedCall(ABC, Generic[_R]):
     _last_response: _R | Exception | None = None
     """The response that caused the latest retry, if it is complete and so holds no connection."""
     may_be_outdated = False
-    """Whether the call has ended because it could reach none of the instances in the view."""
+    """Whether the view has no usable instance, or the call could reach none of its instances."""
     is_unharmed = False
     """Whether an instance has answered, or the caller has ended the call for its own reasons."""
     _unsent = 0
@@ -195,6 +195,7 @@ class BalancedCall(ABC, Generic[_R]):
                 return service.pool.pick_now()
             return service.pool.pick(self.key)
         except NoInstance as none:
+            self.may_be_outdated = service.is_ready and not service.pool.serving
             error = none if service.is_ready else self.route.error or none
             if self._report is not None:
                 self._report.attempts.append(

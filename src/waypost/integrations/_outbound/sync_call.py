@@ -114,7 +114,15 @@ class SyncCall(HedgedCall[_R]):
             self._looks_s, self._context = self.first_look_s(), copy_context()
             token = current_side.set(Side(self, is_hedge=False))
         try:
-            response = self._run_attempts(self._begin_own(self.first()), self._first_limit_s)
+            try:
+                endpoint, limit_s = self.first(), self._first_limit_s
+            except Exception:
+                if self.may_be_outdated:
+                    self.route.service.catch_up_blocking(self.ends_s - monotonic())
+                if not (self.may_be_outdated and self.has_others):
+                    raise
+                endpoint, limit_s = self.first(), self.limit_s()
+            response = self._run_attempts(self._begin_own(endpoint), limit_s)
         except (Exception, LostRace) as error:
             if self._hedge is None:
                 raise
