@@ -111,6 +111,11 @@ class ScriptedNode:
         watch_id, body = await self.expect(wire.WATCH)
         return watch_id, wire.decode_watch(body)
 
+    async def confirmed(self, watch_id: int, revision: int) -> None:
+        """Request a confirmation, and wait until the client has applied the earlier events."""
+        self.peer.send(wire.CONFIRM, watch_id, revision)
+        assert await self.expect(wire.SEEN) == (watch_id, wire.encode(revision))
+
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = Peer(self, writer)
         self.peers.append(peer)

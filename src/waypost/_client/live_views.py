@@ -1,9 +1,8 @@
 """Local views of services, which watches keep up to date.
 
 All subscribers of a service share one watch on the registry. The watch resumes after a reconnect,
-and the view keeps its data while disconnected. After all subscribers have applied a change, the
-client confirms it to the registry, at most once per event loop iteration. A drain waits for these
-confirmations.
+and the view keeps its data while disconnected. When a drain is waiting, the node requests a
+confirmation, which the client sends once all subscribers have applied the earlier changes.
 
 A view never goes back to an older state. If the connected node is behind the view or the cache, the
 view keeps its data and starts its watch once the node has caught up. If the node proves to be
@@ -128,6 +127,8 @@ class LiveView:
         self.watch_id = 0
         """The id of the watch on the current connection, or 0 if the watch is not active."""
         self._sampling_watch_id = 0
+        self._to_confirm: Revision = 0
+        """The revision whose confirmation the node has requested for this watch, or 0."""
         self._is_forgotten = False
         self._views = views
         self._changed = asyncio.Event()
@@ -298,7 +299,7 @@ class LiveView:
             self.lost()
             node.poll()
             return
-        self._parts, self._waiting_since = [], None
+        self._parts, self._waiting_since, self._to_confirm = [], None, 0
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
@@ -361,6 +362,10 @@ class LiveView:
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
                 reported = self.view.apply(changes.revision, changes.changes)
+            case wire.CONFIRM:
+                self._to_confirm = wire.decode_number(body)
+                self._confirm()
+                return
             case wire.WHICH:
                 self.is_choice_wanted, self._sampling_watch_id = True, self.watch_id
                 return
@@ -500,7 +505,7 @@ class LiveView:
         await self._views.cache.flush_once(self.service)
 
     def _settle(self) -> None:
-        """Refresh the subscribers, update the cache, and send an acknowledgment to the node."""
+        """Refresh the subscribers, update the cache, and send a requested confirmation."""
         self._due = None
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -515,13 +520,18 @@ class LiveView:
         took_s = loop.time() - began
         self._rests_until = began + REST * took_s if took_s > REST_FROM_S else began
         self._save(began + took_s)
-        connection = self._views.connection
-        if not self.watch_id or connection is None or self.last_resort.is_checking:
-            return
         if self.refreshes or self.watches:
-            connection.send_frame(wire.SEEN, self.watch_id, wire.encode(self.view.revision))
-        else:
+            self._confirm()
+        elif self.watch_id and not self.last_resort.is_checking:
             self._views.forget(self)
+
+    def _confirm(self) -> None:
+        """Send the requested confirmation, unless a subscriber may still use an older state."""
+        connection = self._views.connection
+        is_applied = self._due is None and not self.last_resort.is_checking
+        if self._to_confirm and is_applied and self.watch_id and connection is not None:
+            connection.send_frame(wire.SEEN, self.watch_id, wire.encode(self._to_confirm))
+            self._to_confirm = 0
 
     def end(self) -> None:
         """Stop the watch permanently, and cache the instances for use during a later outage."""

@@ -180,6 +180,11 @@ LANES: Final = 56
 
 A watch starts without lanes. They take effect together with the watch's next event, like a rule.
 """
+CONFIRM: Final = 57
+"""The frame kind with which a node requests a ``SEEN`` frame, because a drain is waiting.
+
+The body is a revision. The client returns it once it has applied the watch's earlier events.
+"""
 RULES: Final = 60
 """The frame kind that carries routing rules by service name, in a watch of all services.
 

@@ -140,7 +140,7 @@ class RegistryController:
         loop = asyncio.get_running_loop()
         until = loop.time() + RESPONSE_TIMEOUT_S
         turns = 0
-        while any(not each.handler.has_confirmed for each in self._responding_connections()):
+        while [c for c in self._responding_connections() if not c.handler.poll_confirmations()]:
             if loop.time() > until:
                 return
             turns = await _turn(turns)

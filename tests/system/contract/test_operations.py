@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from tests.support.native_peer import Peer
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.watches import WatchRecorder, client_watch, raw_watch
@@ -127,13 +128,15 @@ async def test_drain_waits_for_the_watchers_at_every_node(cluster: Cluster, serv
         peers = [await stack.enter_async_context(cluster.peer(name)) for name in cluster.names]
         recorders = [await raw_watch(peer, service) for peer in peers]
 
-        async def confirm(recorder: WatchRecorder) -> None:
+        async def confirm(peer: Peer, recorder: WatchRecorder) -> None:
             change = await recorder.next_of("changed", "o1")
+            while (frame := await peer.frame())[0] != wire.CONFIRM:
+                pass
             seen.append(change.record.health)
-            recorder.confirm(change.revision)
+            peer.send_frame(wire.SEEN, frame[1], wire.decode_number(frame[2]))
 
         seen: list[str] = []
-        confirming = [asyncio.create_task(confirm(recorder)) for recorder in recorders]
+        confirming = list(map(asyncio.create_task, map(confirm, peers, recorders)))
         drained = await draining.drain(deadline=20)
         assert (drained.watchers, drained.unseen, drained.unreached) == (len(peers), 0, ())
         assert seen == ["draining"] * len(peers)

@@ -12,12 +12,8 @@ from waypost.model import Change
 class WatchRecorder:
     """Receives the changes of a watch on request, and records them."""
 
-    def __init__(
-        self, receive: Callable[[], Awaitable[Change]], confirm: Callable[[int], None]
-    ) -> None:
+    def __init__(self, receive: Callable[[], Awaitable[Change]]) -> None:
         self._receive = receive
-        self.confirm = confirm
-        """Acknowledge all changes up to a revision."""
         self.changes: list[Change] = []
 
     async def next(self) -> Change:
@@ -42,11 +38,14 @@ async def client_watch(registry: Registry, service: str) -> AsyncIterator[WatchR
     """Watch with the client library, and wait for the snapshot."""
     async with registry.watch(service) as watch:
         await watch.ready()
-        yield WatchRecorder(watch.__anext__, lambda _: None)  # The library acknowledges changes.
+        yield WatchRecorder(watch.__anext__)
 
 
 async def raw_watch(peer: Peer, service: str, since: int = 0) -> WatchRecorder:
-    """Watch over a raw connection, and record the changes that follow the snapshot."""
+    """Watch over a raw connection, and record the changes that follow the snapshot.
+
+    The watch does not confirm drains.
+    """
     frame_id = peer.request(wire.WATCH, wire.Watch(service, since))
     waiting: list[Change] = []
     if not since:
@@ -55,9 +54,9 @@ async def raw_watch(peer: Peer, service: str, since: int = 0) -> WatchRecorder:
     async def receive() -> Change:
         while not waiting:
             kind, _, body = await peer.frame()
-            assert kind in (wire.CHANGES, wire.BOOKMARK), kind
+            assert kind in (wire.CHANGES, wire.BOOKMARK, wire.CONFIRM), kind
             if kind == wire.CHANGES:
                 waiting.extend(wire.decode_changes(body).changes)
         return waiting.pop(0)
 
-    return WatchRecorder(receive, lambda revision: peer.send_frame(wire.SEEN, frame_id, revision))
+    return WatchRecorder(receive)

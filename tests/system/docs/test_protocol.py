@@ -226,7 +226,6 @@ async def example() -> str:
         await request(
             wire.WRITE, 4, [[1, ["orders", "o-1", "10.0.0.1", 8080], session]], responses=2
         )
-        await request(wire.SEEN, 3, 2, responses=0)
         await request(wire.RESOLVE, 5, ["orders"])
         await request(wire.WRITE, 6, [[1, ["orders", "o-2", "10.0.0.2", 0], session]])
         await request(wire.PING, 7)

@@ -27,7 +27,7 @@ def kind_and_id(changes: Change) -> tuple[str, str]:
     return changes.kind, changes.record.instance.id
 
 
-async def test_applied_changes_are_confirmed_once_per_loop_iteration() -> None:
+async def test_changes_are_confirmed_only_on_request() -> None:
     async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
         watch_id, request = await node.expect_watch()
@@ -38,8 +38,26 @@ async def test_applied_changes_are_confirmed_once_per_loop_iteration() -> None:
             up = change(revision, "up", record(f"o{revision}", revision=revision))
             node.peer.send(wire.CHANGES, watch_id, wire.Changes(revision, [up]))
 
-        assert await node.expect(wire.SEEN) == (watch_id, wire.encode(7))
         assert [kind_and_id(await anext(watch))[1] for _ in range(3)] == ["o5", "o6", "o7"]
+        node.peer.send(wire.PING, 1)
+
+        assert (await node.received.get())[0] == wire.PONG
+        await node.confirmed(watch_id, 7)
+
+
+async def test_confirmation_waits_for_a_throttled_refresh() -> None:
+    async with client_and_node() as (registry, node):
+        watch = registry.watch("orders")
+        view, refreshed = watch._queue.live_view, list[int]()
+        view.refreshes += [lambda: stall(0.05), lambda: refreshed.append(watch.revision)]
+        watch_id, _ = await node.expect_watch()
+        node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
+        await node.confirmed(watch_id, 4)
+
+        node.peer.send(wire.CHANGES, watch_id, wire.Changes(5, [change(5, "down", record("o1"))]))
+        await node.confirmed(watch_id, 5)
+
+        assert refreshed == [4, 5]
 
 
 async def test_drained_instance_is_not_picked_after_confirmation() -> None:
@@ -47,12 +65,12 @@ async def test_drained_instance_is_not_picked_after_confirmation() -> None:
         orders = registry.service("orders")
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 4)
         assert orders.pick().id == "o1"
 
         drained = record("o1", health="draining")
         node.peer.send(wire.CHANGES, watch_id, wire.Changes(5, [change(5, "changed", drained)]))
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 5)
 
         with pytest.raises(NoInstance, match="drain"):
             orders.pick()
@@ -82,7 +100,7 @@ async def test_bookmark_advances_the_resume_revision() -> None:
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
         node.peer.send(wire.BOOKMARK, watch_id, 90)
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 90)
         node.peer.close()
 
         assert (await node.expect_watch())[1].since == 90
@@ -146,7 +164,7 @@ async def test_instances_are_retained_briefly_after_data_loss(
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
         returned = change(2, "up", record("o2", revision=2))
         node.peer.send(wire.CHANGES, watch_id, wire.Changes(2, [returned]))
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 2)
         assert {instance.id for instance in orders.instances} == {"o1", "o2"}
 
         assert kind_and_id(await anext(watch)) == ("down", "o1")
@@ -172,8 +190,7 @@ async def test_slow_reader_gets_only_the_latest_changes(
                 wire.Changes(revision, [change(revision, "changed", updated)]),
             )
         node.peer.send(wire.CHANGES, watch_id, wire.Changes(30, [change(30, "down", record("o2"))]))
-        while (await node.expect(wire.SEEN))[1] != wire.encode(30):
-            pass
+        await node.confirmed(watch_id, 30)
 
         changes = await watch.take() + await watch.take()
         assert [kind_and_id(one) for one in changes] == [
@@ -235,7 +252,7 @@ async def test_closing_the_client_ends_an_iteration() -> None:
         reading = asyncio.create_task(read())
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, [record("o1")]))
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 1)
 
         await registry.close()
 
@@ -305,8 +322,7 @@ async def test_slow_refreshes_are_throttled() -> None:
             await connection.fence()
             await asyncio.sleep(0.001)
         took = now_s() - began
-        while (await node.expect(wire.SEEN))[1] != wire.encode(201):
-            pass
+        await node.confirmed(watch_id, 201)
 
         assert 2 < len(refreshed) <= took / 0.02 + 2
         assert refreshed[-1] == 201
@@ -329,7 +345,7 @@ async def test_chunked_snapshot_is_applied_when_complete() -> None:
         orders = registry.service("orders", "round_robin")
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, [record("o1"), record("o2")]))
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 1)
 
         connection = registry._channel.connection
         assert connection is not None
@@ -340,5 +356,5 @@ async def test_chunked_snapshot_is_applied_when_complete() -> None:
         )
 
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(9, [record("o3")]))
-        assert await node.expect(wire.SEEN) == (watch_id, wire.encode(9))
+        await node.confirmed(watch_id, 9)
         assert {orders.pick().id for _ in range(4)} == {"o2", "o3"}

@@ -28,16 +28,16 @@ async def test_rule_changes_with_the_next_event_and_survives_a_reconnect() -> No
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.RULE, watch_id, RULE)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 4)
         node.peer.send(wire.RULE, watch_id, RoutingRule({"2": 100.0}))
         node.peer.close()
 
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.BOOKMARK, watch_id, 4)  # A node that is behind sends no rule.
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 4)
         node.peer.send(wire.RULE, watch_id, msgspec.Raw(wire.encode(None)))
         node.peer.send(wire.BOOKMARK, watch_id, 5)
-        await node.expect(wire.SEEN)
+        await node.confirmed(watch_id, 5)
 
         assert refreshed == [RULE, RULE, None]
 
@@ -50,7 +50,7 @@ async def test_process_that_starts_during_an_outage_has_the_rule(tmp_path: Path)
             watch_id, _ = await node.expect_watch()
             node.peer.send(wire.RULE, watch_id, RULE)
             node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
-            await node.expect(wire.SEEN)
+            await node.confirmed(watch_id, 4)
 
     async with connect_here(address, cache_dir=tmp_path) as registry:
         watch = registry.watch("orders")

@@ -55,9 +55,9 @@ Six intervals are enough to tolerate a brief network outage. The link counts int
 seconds, so that a stall of the local event loop is not mistaken for an outage.
 """
 CONFIRM_AFTER_S: Final = 0.1
-"""The delay before this node acknowledges a change to the remote site.
+"""The delay before this node confirms a change to the remote site.
 
-When the remote site drains an instance, it waits for this acknowledgment. The delay gives local
+When the remote site drains an instance, it requests this confirmation. The delay gives local
 consumers time to receive the change first.
 """
 CATCH_UP_S: Final = 3.0
@@ -329,11 +329,11 @@ class SiteLink:
             await self._update(changes.revision, updates, self._take_rules(updates))
         elif kind == wire.BOOKMARK:
             await self._update(wire.decode_number(body), {}, self._take_rules({}))
+        elif kind == wire.CONFIRM:
+            self._loop.call_later(CONFIRM_AFTER_S, connection.send_frame, wire.SEEN, watch_id, body)
         elif kind == wire.FAULT:
             self._watch_id, self._watching = 0, None
             self._set_unready_reason(str(error_of(wire.decode_fault(body))))
-        seen = wire.SEEN, watch_id, wire.encode(self.site.revision)
-        self._loop.call_later(CONFIRM_AFTER_S, connection.send_frame, *seen)
 
     def _note_rules(self, rules: Rules) -> None:
         for name, rule in rules.items():

@@ -181,6 +181,29 @@ async def test_drain_counts_unconfirmed_watchers_at_its_deadline() -> None:
     assert await harness.watches.all_seen("orders", 1, 0.01) == (1, 1)
 
 
+async def test_slow_watcher_is_asked_once_it_has_been_sent_the_drain() -> None:
+    harness, reader, requests = WatchHarness(), Reader(), list[int]()
+    watcher = harness.watches.begin(
+        "orders", reader, 0, confirms=True, send_request=requests.append
+    )
+    harness.apply(register("orders", 1))
+    reader.is_slow = True
+    harness.apply(register("orders", 1, "2"))
+    drain = asyncio.ensure_future(harness.watches.all_seen("orders", 2, 60))
+    await asyncio.sleep(0)
+    harness.apply(register("orders", 2))
+    assert not requests
+
+    reader.is_slow = False
+    harness.watches.catch_up(watcher)
+    harness.apply(register("orders", 3))
+    await asyncio.sleep(0)
+    assert (requests, drain.done()) == ([3], False)
+
+    harness.watches.confirmed(watcher, 3)
+    assert await drain == (1, 0)
+
+
 async def test_drain_stops_waiting_for_an_ended_watch() -> None:
     harness, reader = WatchHarness(), Reader()
     watcher = harness.watches.begin("orders", reader, 0, confirms=True)

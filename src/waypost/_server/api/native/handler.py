@@ -204,10 +204,9 @@ class RequestHandler:
         except WaypostError as error:
             self._connection.fault(frame_id, error)
 
-    @property
-    def has_confirmed(self) -> bool:
-        """True if the client has acknowledged every update sent to its watches."""
-        return self._watches.have_confirmed
+    def poll_confirmations(self) -> bool:
+        """Ask the client to confirm all watch updates so far. Return True if it has done so."""
+        return self._watches.poll_confirmations()
 
     def catch_up(self) -> None:
         """Send pending watch updates until none are left or the write buffer is full."""

@@ -50,6 +50,7 @@ class NativeWatch:
         "_rule",
         "_ruled",
         "_unsent",
+        "_unsent_request",
         "_unsent_rules",
         "consumer",
         "grants",
@@ -84,6 +85,8 @@ class NativeWatch:
         """The snapshot that is being sent, as (revision, remaining row count, row iterator)."""
         self._unsent_rules: Iterator[ServiceName] | None = None
         """The services whose rules must precede the rows of that snapshot."""
+        self._unsent_request = 0
+        """The revision that the client is asked to confirm after that snapshot, or 0."""
         self.watcher: Watcher
         self.size = 0
         """The number of bytes that the watch counts toward its client's limit."""
@@ -132,6 +135,14 @@ class NativeWatch:
         self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, left > 0)))
         if left:
             self._catch_up_soon()
+        elif self._unsent_request:
+            self.send_request(self._unsent_request)
+
+    def send_request(self, revision: int) -> None:
+        """Ask the client to confirm a revision, as soon as all of it has been sent."""
+        self._unsent_request = 0 if self._unsent is None else revision
+        if self._unsent is None:
+            self._connection.send(wire.CONFIRM, self._id, wire.encode(revision))
 
     def send_changes(self, batch: ChangeBatch) -> None:
         """Send a batch of changes to the client.
@@ -229,9 +240,10 @@ class NativeWatches:
         self._was_limited = False
         self._is_catching_up = False
 
-    @property
-    def have_confirmed(self) -> bool:
-        """True if the client has acknowledged every update sent to these watches."""
+    def poll_confirmations(self) -> bool:
+        """Ask the client to confirm all updates that were sent. Return True if it has done so."""
+        for native in self._open.values():
+            native.watcher.request_confirmation()
         return all(each.watcher.seen >= each.watcher.sent for each in self._open.values())
 
     def reconsider(self, principal: Principal, reads: ReadView) -> None:
@@ -288,6 +300,7 @@ class NativeWatches:
             native.grants = limited.identity.grants
         options = WatchOptions(
             confirms=True,
+            send_request=native.send_request,
             sees_by=principal is not None and principal.may_inspect(service),
             may_be_ahead=bool(self._node.native_addresses),
             holds_other_sites=watch.holds_other_sites,

@@ -9,8 +9,9 @@ several steps, each of which ends at the state of an earlier revision.
 A client's watch of all services omits the lanes that it does not name. Proxies, syncs and other
 sites use such watches, and would send ordinary calls to a lane.
 
-A watcher can confirm the revisions that it has applied. A drain waits until every watcher of the
-service has confirmed the drain's revision.
+A drain waits until every watcher of the service has confirmed the drain's revision, including the
+watchers that begin meanwhile. A native client confirms only on request, so that other changes cost
+the node no read. The request follows the revision, so it waits while the watcher is lagging.
 
 A watcher that moves here from another node may be ahead of this node's catalog. It never receives
 duplicate changes or an older state.
@@ -112,7 +113,9 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options of a watch."""
 
     confirms: bool = False
-    """Whether the client acknowledges each revision after applying it."""
+    """Whether a drain waits for the client's confirmation, and not only for the delivery."""
+    send_request: Callable[[int], None] | None = None
+    """Asks the client to confirm a revision that was sent, if it confirms only on request."""
     may_be_ahead: bool = False
     """Whether the client may have obtained its start revision from another node of this cluster."""
     sees_by: bool = False
@@ -134,7 +137,19 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
 class Watcher:
     """The state of one watch, including the last revisions that were sent and acknowledged."""
 
-    __slots__ = ("confirms", "is_lagging", "only", "reader", "seen", "sees_by", "sent", "service")
+    __slots__ = (
+        "awaited",
+        "confirms",
+        "is_lagging",
+        "only",
+        "reader",
+        "requested",
+        "seen",
+        "sees_by",
+        "send_request",
+        "sent",
+        "service",
+    )
 
     def __init__(self, service: str, reader: Reader, *, confirms: bool, sees_by: bool) -> None:
         self.sees_by = sees_by
@@ -149,18 +164,43 @@ class Watcher:
 
         Otherwise a revision is considered applied as soon as it has been sent.
         """
+        self.send_request: Callable[[int], None] | None = None
         self.sent = 0
+        self.awaited = 0
+        """The highest revision for which a drain has waited."""
+        self.requested = 0
+        """The highest revision that the client was asked to confirm."""
         self.seen = 0
+        """The highest confirmed revision. The client has usually applied later ones too."""
         self.is_lagging = False
+
+    def request_confirmation(self) -> None:
+        """Ask the client to confirm the last revision that was sent, unless it has been asked."""
+        if self.send_request is not None and self.requested < self.sent and not self.is_lagging:
+            self.requested = self.sent
+            self.send_request(self.sent)
 
 
 class _Barrier:
-    __slots__ = ("done", "revision", "waiting")
+    """The watchers for which one drain is waiting."""
 
-    def __init__(self, revision: int, waiting: set[Watcher], done: "asyncio.Future[None]") -> None:
+    __slots__ = ("done", "revision", "service", "total", "waiting")
+
+    def __init__(self, service: str, revision: int) -> None:
+        self.service = service
         self.revision = revision
-        self.waiting = waiting
-        self.done = done
+        self.total = 0
+        self.waiting: set[Watcher] = set()
+        self.done = asyncio.Event()
+
+    def add(self, watchers: Collection[Watcher]) -> None:
+        """Count watchers, and wait for those that are not known to have applied the revision."""
+        revision = self.revision
+        self.total += len(watchers)
+        for watcher in watchers:
+            if (watcher.seen if watcher.confirms else watcher.sent) < revision:
+                self.waiting.add(watcher)
+                watcher.awaited = max(watcher.awaited, revision)
 
 
 Relay = Callable[[ServiceName, float], Awaitable[tuple[int, int]]]
@@ -194,6 +234,7 @@ class Watches:
         since: int,
         *,
         confirms: bool,
+        send_request: Callable[[int], None] | None = None,
         may_be_ahead: bool = False,
         sees_by: bool = False,
         only: Collection[str] = (),
@@ -204,7 +245,7 @@ class Watches:
         Set ``may_be_ahead`` if ``since`` may come from another node of the same cluster.
         """
         watcher = Watcher(service, reader, confirms=confirms, sees_by=sees_by)
-        watcher.only = only
+        watcher.only, watcher.send_request = only, send_request
         (self._internal if is_internal else self._by_service).setdefault(service, {})[watcher] = (
             None
         )
@@ -212,13 +253,20 @@ class Watches:
             watcher.sent = since
             reader.send_bookmark(since)
         elif 0 < since <= self._catalog.revision:
-            watcher.sent = watcher.seen = since
+            # A client that can be asked may have received the revision without applying it yet.
+            watcher.sent, watcher.seen = since, 0 if send_request else since
             self._bring_up(watcher)
         # Send a full snapshot if the client has no revision, or if the client's revision is newer
         # than this node's. A newer revision means that the registry was restored from a backup, or
         # that the client last used a different registry.
         else:
             self._send_snapshot(watcher)
+        # Until it has applied its first event, a new watcher may use instances from its cache.
+        if send_request is not None and self._barriers:
+            for barrier in self._barriers:
+                if service in (barrier.service, ALL) and barrier.waiting:
+                    barrier.add([watcher])
+            self._advance_drains(watcher)
         return watcher
 
     def replace(self, catalog: Catalog) -> None:
@@ -306,8 +354,15 @@ class Watches:
             self._deliver(watcher, batch if watcher.sees_by else anonymous)
         elif watcher.sent < batch.revision:  # The watcher already has a part of the batch.
             self._bring_up(watcher)
-        if self._barriers and not watcher.confirms:
+        if self._barriers:
+            self._advance_drains(watcher)
+
+    def _advance_drains(self, watcher: Watcher) -> None:
+        """Obtain a confirmation of the revision that was sent last, if a drain needs one."""
+        if not watcher.confirms:
             self.confirmed(watcher, watcher.sent)
+        elif watcher.requested < watcher.awaited:
+            watcher.request_confirmation()
 
     def _deliver(self, watcher: Watcher, batch: ChangeBatch) -> None:
         if watcher.service == ALL and self._is_active(watcher):
@@ -323,8 +378,8 @@ class Watches:
     def _resume(self, watcher: Watcher) -> None:
         watcher.is_lagging = False
         self._bring_up(watcher)
-        if not watcher.confirms:
-            self.confirmed(watcher, watcher.sent)
+        if self._barriers:
+            self._advance_drains(watcher)
 
     def bookmark(self) -> None:
         """Send the current revision to all up-to-date watchers, as a point to resume from later."""
@@ -344,6 +399,8 @@ class Watches:
         if not watcher.is_lagging and not watcher.reader.is_slow:
             watcher.sent = max(watcher.sent, self._catalog.revision)
             watcher.reader.send_bookmark(watcher.sent)
+            if self._barriers:
+                self._advance_drains(watcher)
 
     def confirmed(self, watcher: Watcher, revision: int) -> None:
         """Record that a watcher has applied all changes up to ``revision``."""
@@ -371,22 +428,28 @@ class Watches:
     async def _watchers_seen(
         self, service: str, revision: int, timeout_s: float
     ) -> tuple[int, int]:
-        watchers = [w for name in (service, ALL) for w in self._by_service.get(name, ())]
-        waiting = {w for w in watchers if (w.seen if w.confirms else w.sent) < revision}
-        if not waiting:
-            return len(watchers), 0
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        barrier = _Barrier(revision, waiting, done)
+        barrier = _Barrier(service, revision)
+        for name in (service, ALL):
+            barrier.add(self._by_service.get(name, ()))
+        if not barrier.waiting:
+            return barrier.total, 0
         self._barriers.append(barrier)
         try:
+            self._run(self._request_confirmations(barrier))
             async with asyncio.timeout(timeout_s):
-                await done
+                await barrier.done.wait()
         except TimeoutError:
             pass
         finally:
-            if barrier in self._barriers:
-                self._barriers.remove(barrier)
-        return len(watchers), len(barrier.waiting)
+            self._barriers.remove(barrier)
+        return barrier.total, len(barrier.waiting)
+
+    def _request_confirmations(self, barrier: _Barrier) -> Steps[None]:
+        """Ask the watchers that have been sent the revision. The others are asked on delivery."""
+        for watcher in list(barrier.waiting):
+            yield
+            if self._is_active(watcher) and watcher.requested < barrier.revision <= watcher.sent:
+                watcher.request_confirmation()
 
     def _bring_up(self, watcher: Watcher) -> None:
         if watcher.sent > self._catalog.revision:
@@ -439,9 +502,9 @@ class Watches:
         return len(self._catalog.service(service) or ())
 
     def _release(self) -> None:
-        for barrier in list(self._barriers):
-            if not barrier.waiting and not barrier.done.done():
-                barrier.done.set_result(None)
+        for barrier in self._barriers:
+            if not barrier.waiting:
+                barrier.done.set()
 
 
 def _among(services: Collection[ServiceName], watched: str) -> Collection[ServiceName]:

@@ -129,6 +129,7 @@ class LocalView(ReadView):
             reader,
             since,
             confirms=options.confirms,
+            send_request=options.send_request,
             may_be_ahead=options.may_be_ahead,
             sees_by=options.sees_by,
             only=options.only,

@@ -136,7 +136,7 @@ class WaypostBackend(Backend):
             self._snapshot += part.records
             if part.more:
                 return
-            self._records, self._rules, self._ranked, revision = {}, {}, set(), part.revision
+            self._records, self._rules, self._ranked = {}, {}, set()
             for record in self._snapshot:
                 self._records.setdefault(record.instance.service, {})[record.instance.id] = record
             self._snapshot = []
@@ -145,15 +145,11 @@ class WaypostBackend(Backend):
                 entry for name, ids in self._records.items() for entry in self._entries(name, ids)
             )
         elif kind == wire.CHANGES:
-            changes = wire.decode_changes(body)
-            revision = changes.revision
-            self._apply(changes.changes)
+            self._apply(wire.decode_changes(body).changes)
         elif kind == wire.BOOKMARK:
-            revision = wire.decode_number(body)
             self._apply(())
-        else:
-            return
-        self._connection.send_frame(wire.SEEN, watch_id, wire.encode(revision))
+        elif kind == wire.CONFIRM:
+            self._connection.send_frame(wire.SEEN, watch_id, body)
 
     def _apply(self, changes: Iterable[Change]) -> None:
         touched: dict[ServiceName, list[InstanceId]] = {}

@@ -1,5 +1,7 @@
 """A watch delivers a snapshot, followed by every change exactly once and in order."""
 
+import pytest
+
 from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import Peer
 from tests.support.waiting import wait_until
@@ -276,12 +278,65 @@ async def test_drain_waits_for_every_watcher_to_confirm(native: NativeHarness) -
         assert await peer.fence() == []  # The drain is still waiting.
         changes = wire.decode_changes(await watcher.receive(wire.CHANGES, 7))
         assert changes.changes[0].record.health == "draining"
+        assert wire.decode_number(await watcher.receive(wire.CONFIRM, 7)) == changes.revision
         watcher.send_frame(wire.SEEN, 7, changes.revision)
         await watcher.fence()
 
     drained = wire.decode_drained(await peer.receive(wire.DRAINED, frame_id))
     assert drained == wire.Drained(2, 2, 0, ())
     assert (await peer.resolve("orders")).records == []
+
+
+async def test_only_a_drain_requests_a_confirmation(native: NativeHarness) -> None:
+    peer, watcher = await native.connect(), await native.connect()
+    await watcher.receive(wire.SNAPSHOT, await watch(watcher))
+    await peer.register("orders", "o-1")
+
+    peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    kinds = [(await watcher.frame())[0] for _ in range(3)]
+    await peer.register("orders", "o-2")
+    kinds += [(await watcher.frame())[0], *(frame[0] for frame in await watcher.fence())]
+
+    assert kinds == [wire.CHANGES, wire.CHANGES, wire.CONFIRM, wire.CHANGES]
+
+
+@pytest.mark.parametrize("since", [0, 1, 2])
+async def test_drain_waits_for_a_watch_that_begins_meanwhile(
+    native: NativeHarness, since: int
+) -> None:
+    peer, first, second = [await native.connect() for _ in range(3)]
+    await peer.register("orders", "o-1")
+    await first.receive(wire.SNAPSHOT, first_id := await watch(first))
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    await first.receive(wire.CHANGES, first_id)
+    await first.receive(wire.CONFIRM, first_id)
+
+    second_id = await watch(second, since=since)
+    await second.receive((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK)[since], second_id)
+    await second.receive(wire.CONFIRM, second_id)
+    first.send_frame(wire.SEEN, first_id, 2)
+    await first.fence()
+    assert [await peer.fence() for _ in range(3)] == [[]] * 3  # The drain is still waiting.
+    second.send_frame(wire.SEEN, second_id, 2)
+
+    drained = wire.decode_drained(await peer.receive(wire.DRAINED, frame_id))
+    assert drained == wire.Drained(2, 2, 0, ())
+
+
+async def test_confirmation_is_requested_after_the_whole_snapshot(native: NativeHarness) -> None:
+    peer, first, second = [await native.connect() for _ in range(3)]
+    count = wire.RECORDS_PER_SNAPSHOT_MAX
+    await peer.write(*(Register(Instance("orders", f"n{n}", "127.1.0.1", 1)) for n in range(count)))
+    await first.receive(wire.BOOKMARK, first_id := await watch(first, since=1))
+    await peer.register("orders", "o-1")
+    peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    for kind in (wire.CHANGES, wire.CHANGES, wire.CONFIRM):
+        await first.receive(kind, first_id)
+
+    second_id = await watch(second)
+
+    for kind in (wire.SNAPSHOT, wire.SNAPSHOT, wire.CONFIRM):
+        await second.receive(kind, second_id)
 
 
 async def test_drain_counts_unconfirmed_watchers_at_its_deadline(native: NativeHarness) -> None:
