@@ -86,7 +86,7 @@ from waypost._server.catalog import identities as identity_table
 from waypost._server.catalog import instances as instance_commands
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.history import Author, EntryChanges
-from waypost._server.catalog.ownership import release_what_ended, run_as_owner
+from waypost._server.catalog.ownership import release_removed_keys, run_as_owner
 from waypost._server.catalog.state import Applied, Catalog
 
 
@@ -120,39 +120,32 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         if catalog.releases:
             releases.hold_new_versions(catalog)
         catalog.history.add(entry, entry.services() if applied.rerouted else applied.changed)
-    if catalog.owners.owned:
-        release_what_ended(catalog)
+    if applied.touched is not None and catalog.owners.owned:
+        release_removed_keys(catalog, applied.touched.keys)
     return applied
 
 
 def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[Outcome]:
-    if commands and type(commands[0]) is ActFor:
-        return _run_for(catalog, commands[0], commands[1:], protocol)
-    catalog.services.author = Author(protocol)
+    """Apply one write.
+
+    Its commands are refused if its identity was changed or revoked after it was authorized.
+    """
+    outcomes: list[Outcome] = []
+    if commands and type(acts_for := commands[0]) is ActFor:
+        refused, commands = catalog.identities.change_of(acts_for), commands[1:]
+        protocol = protocol or acts_for.protocol
+        catalog.services.author = Author(protocol, acts_for.name, acts_for.address)
+        for command in commands:  # In Python 3.11, a comprehension would cost a call per write.
+            run = COMMANDS[type(command)]
+            outcomes.append(refused or run_as_owner(catalog, acts_for, command, run))
+        catalog.applied.attributed.append((acts_for, commands, outcomes))
+        return outcomes
+    catalog.services.author, refused = Author(protocol), None
     if catalog.identities.revision or catalog.trust.is_secured:
         refused = catalog.identities.refusal(commands, is_mixed=catalog.trust.is_secured)
-        if refused is not None:
-            return [refused] * len(commands)
-    if len(commands) == 1:  # Most writes have one command, so skip the loop in that case.
-        command = commands[0]
-        return [COMMANDS[type(command)](catalog, command)]
-    return [COMMANDS[type(command)](catalog, command) for command in commands]
-
-
-def _run_for(
-    catalog: Catalog, acts_for: ActFor, commands: list[Command], protocol: str
-) -> list[Outcome]:
-    """Apply a write on behalf of an identity.
-
-    The commands are refused if the identity was changed or revoked after the write was authorized.
-    """
-    refused, name = catalog.identities.change_of(acts_for), acts_for.name
-    catalog.services.author = Author(protocol or acts_for.protocol, name, acts_for.address)
-    outcomes: list[Outcome] = []
-    for command in commands:  # In Python 3.11, a comprehension would cost a call per write.
+    for command in commands:
         run = COMMANDS[type(command)]
-        outcomes.append(refused or run_as_owner(catalog, acts_for, command, run))
-    catalog.applied.attributed.append((acts_for, commands, outcomes))
+        outcomes.append(refused or run(catalog, command))
     return outcomes
 
 

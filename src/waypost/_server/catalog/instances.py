@@ -57,10 +57,10 @@ WHY_DEREGISTERED = "deregistered"
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
-    key, layers = (command.instance.service, command.instance.id), catalog.overrides.layers
-    if not layers or (layer := layers.get(key)) is None:
+    layers = catalog.overrides.layers
+    if not layers or (key := (command.instance.service, command.instance.id)) not in layers:
         return _register(catalog, command)
-    outcome = _register(catalog, overridden(command, layer.values))
+    outcome = _register(catalog, overridden(command, layers[key].values))
     if not isinstance(outcome, Refused):
         overrides.note_registered(catalog, key, command)
     return outcome
@@ -113,25 +113,23 @@ def _register_again(
     given, held = command.instance, before.instance
     session_id, session = command.session, None
     is_same_session = session_id == before.session
-    # Look up the session only if the command names a different session than the stored record. The
-    # stored record's session is known to be open.
-    if session_id and not is_same_session:
+    # The session of the stored record is known to be open.
+    if not is_same_session and session_id:
         session = catalog.sessions.find(session_id)
         if session is None:
             return unknown_session(session_id)
     incarnation = given.incarnation
     if incarnation == 0:
-        is_same = is_same_session and held.id not in service.orphans
         incarnation = held.incarnation
-        if not is_same:
+        if not is_same_session or held.id in service.orphans:
             incarnation = max(catalog.next_serial(), incarnation + 1)
+        given = replace(given, incarnation=incarnation)
     elif incarnation < held.incarnation:
         return superseded(given.id, incarnation, held.incarnation)
-    elif incarnation > max(catalog.serial, held.incarnation):
+    elif incarnation > catalog.serial and incarnation > held.incarnation:
         if incarnation > INCARNATION_MAX:
             return _invalid_incarnation(incarnation)
         _accept_requested(catalog, incarnation)
-    given = replace(given, incarnation=incarnation)
     # If the new metadata equals the stored metadata, reuse the stored dict. The new dict may have a
     # different key order, which would change the encoded record.
     if len(held.meta) > 1 and given.meta == held.meta:
@@ -143,9 +141,9 @@ def _register_again(
     if before.health == "draining" and incarnation == held.incarnation:
         # Re-registering must not undo a drain that an operator requested.
         health, why = "draining", without_mark(before.why)
-    if given.node or held.node or catalog.checks.instances:
-        if given.node != held.node:
-            instance_moved(catalog, given, held.node)
+    if given.node != held.node:
+        instance_moved(catalog, given, held.node)
+    if catalog.checks.instances or catalog.checks.nodes:
         health, why = catalog.checks.declare((held.service, held.id), given.node, health, why)
     if health == before.health:
         since_ms = before.since_ms

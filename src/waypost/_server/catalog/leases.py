@@ -24,6 +24,7 @@ from waypost._server.catalog.checks import WHY_AGENT_SILENT, WHY_CONNECTION_LOST
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, LEASE_PREFIX, Session
 from waypost.errors import Invalid
@@ -185,5 +186,6 @@ def _set_suspect(
 
 def _close(catalog: Catalog, session: Session) -> None:
     catalog.sessions.remove(session)
+    catalog.owners.release((SESSION, session.id))
     catalog.applied.reattached.append(session.id)
     session_ended(catalog, session.id)

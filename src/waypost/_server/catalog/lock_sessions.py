@@ -21,7 +21,7 @@ from waypost._protocol.commands import CloseLockSession, OpenLockSession, Outcom
 from waypost._protocol.health_checks import NodeName, is_paused_agent
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
-from waypost._server.catalog.tables.ownership import LOCK_SESSION
+from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
 from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import SessionId
 
@@ -91,6 +91,7 @@ def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
     session = catalog.sessions.find(session_of(command.id))
     if session is not None:
         catalog.sessions.remove(session)
+        catalog.owners.release((SESSION, session.id))
         catalog.applied.reattached.append(session.id)
     return _end(catalog, command.id)
 

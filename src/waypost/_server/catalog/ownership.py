@@ -15,10 +15,11 @@ Invariant: between log entries, ``owned`` contains only existing resources, and 
 their sums.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol.commands import (
     ActFor,
@@ -67,7 +68,8 @@ from waypost.model._limits import OUTPUT_BYTES_MAX
 _ROW_BYTES: Final = 512
 """The number of bytes that every resource counts toward a quota, in addition to its own size.
 
-This amount accounts for the memory overhead of a table entry.
+This amount accounts for the memory overhead of a table entry. It includes the port and incarnation
+of an instance, so a provider that restarts on another port does not change its tenant's usage.
 """
 _LOCK_SESSION_BYTES: Final = 8 << 10
 """The number of bytes that a lock session counts toward its owner's quota.
@@ -75,8 +77,8 @@ _LOCK_SESSION_BYTES: Final = 8 << 10
 The amount is deliberately higher than the real size. A tenant therefore reaches its quota long
 before it has its share of the registry's lock sessions.
 """
-_SETTERS: Final = frozenset((PutNode, PutCheck, Transact))
-"""The commands for which ``_settings_of`` can return operations."""
+_UNCAPPED: Final = frozenset((Register, Attach))
+"""The frequent commands that add no check, key, lock session or node."""
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -90,29 +92,44 @@ def run_as_owner(
 
     Return a refusal instead if the command would exceed a quota or a share.
     """
-    owners, name = catalog.owners, acts_for.name
+    owners = catalog.owners
     if type(command) is Register:
         instance = command.instance
-        resource = instance.service, instance.id
-        share = Share(name, 1, 0, _ROW_BYTES + len(_encode(instance)))
+        resource, share = (instance.service, instance.id), _share_of(acts_for.name, instance)
         if owners.owned.get(resource) == share:
             return run(catalog, command)
-        for state in catalog.checks.own(resource):
-            share.checks += 1
-            share.bytes += _check_bytes(state.check)
+        if resource in catalog.checks.instances:
+            _add_checks(share, [state.check for state in catalog.checks.own(resource)])
         charges = {resource: share}
     else:
-        charges = _charges(catalog, name, command)
+        charges = _charges(catalog, acts_for.name, command)
     if acts_for.quota is None:
         charges = _without_takeovers(catalog, charges)
     elif charges and (refused := owners.excess(charges, acts_for.quota)):
         return refused
-    settings = _settings_of(command) if type(command) in _SETTERS else ()
-    if settings and acts_for.quota and (refused := owners.overrun(name, acts_for.quota)):
-        return refused
-    is_capped = type(command) is not Register and acts_for.quota is not None
-    if is_capped and (refused := _beyond_share(catalog, tenant_of(name), charges, settings)):
-        return refused
+    if type(command) not in _UNCAPPED:
+        return _run_within_shares(catalog, acts_for, command, run, charges)
+    outcome = run(catalog, command)
+    if type(outcome) is not Refused:
+        for resource, share in charges.items():
+            owners.put(resource, share)
+    return outcome
+
+
+def _run_within_shares(
+    catalog: Catalog,
+    acts_for: ActFor,
+    command: Command,
+    run: Callable[[Catalog, Any], Outcome],
+    charges: dict[Resource, Share],
+) -> Outcome:
+    """Run a command that is within its quota, but may count toward a registry-wide limit."""
+    owners, name, settings = catalog.owners, acts_for.name, _settings_of(command)
+    if acts_for.quota is not None:
+        if settings and (refused := owners.overrun(name, acts_for.quota)):
+            return refused
+        if refused := _beyond_share(catalog, tenant_of(name), charges, settings):
+            return refused
     keys_before = {key: catalog.keys.find(key) for kind, key in charges if kind == KEY}
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
@@ -225,15 +242,11 @@ def _recount(catalog: Catalog, resource: Resource, owner: str) -> None:
     catalog.owners.put(resource, share)
 
 
-def release_what_ended(catalog: Catalog) -> None:
-    """Release the quota of the keys and sessions that the current log entry removed."""
-    applied = catalog.applied
-    resources = [(SESSION, session) for session in applied.reattached]
-    if applied.touched is not None:
-        resources += [(KEY, key) for key in applied.touched.keys]
-    for resource in resources:
-        if _find(catalog, resource) is None:
-            catalog.owners.release(resource)
+def release_removed_keys(catalog: Catalog, keys: Iterable[str]) -> None:
+    """Release the quota of those changed keys that no longer exist."""
+    for key in keys:
+        if catalog.keys.find(key) is None:
+            catalog.owners.release((KEY, key))
 
 
 def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Share]:
@@ -276,16 +289,22 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
             return {}
 
 
-def _check_bytes(check: Check) -> int:
-    """Return the size of a check with its longest output, because probes have no quota."""
-    return len(_encode(check)) + OUTPUT_BYTES_MAX
+def _share_of(name: str, instance: Instance) -> Share:
+    return Share(name, 1, 0, _ROW_BYTES + len(_encode(replace(instance, port=0, incarnation=0))))
+
+
+def _add_checks(share: Share, checks: Sequence[Check]) -> None:
+    """Count an instance's checks with their longest output, because probes have no quota."""
+    share.checks += len(checks)
+    share.bytes += sum(map(len, map(_encode, checks))) + len(checks) * OUTPUT_BYTES_MAX
 
 
 def _charge_of_instance(
     name: str, instance: Instance, checks: Sequence[Check]
 ) -> dict[Resource, Share]:
-    size = _ROW_BYTES + len(_encode(instance)) + sum(map(_check_bytes, checks))
-    return {(instance.service, instance.id): Share(name, 1, len(checks), size)}
+    share = _share_of(name, instance)
+    _add_checks(share, checks)
+    return {(instance.service, instance.id): share}
 
 
 def _charge_of_check(
@@ -320,7 +339,7 @@ def _without_takeovers(catalog: Catalog, charges: dict[Resource, Share]) -> dict
     for resource, share in charges.items():
         before = catalog.owners.owned.get(resource)
         if before is not None:
-            retained[resource] = msgspec.structs.replace(share, owner=before.owner)
+            retained[resource] = replace(share, owner=before.owner)
         elif share.owner != OPERATOR and _find(catalog, resource) is None:
             retained[resource] = share
     return retained

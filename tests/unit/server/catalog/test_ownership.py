@@ -131,6 +131,17 @@ def test_owners_stay_consistent_and_within_quota(
     assert not catalog.lock_sessions.all()
 
 
+def test_tenant_at_its_byte_limit_can_restart_a_provider_on_another_port() -> None:
+    catalog = with_identities()
+    write(catalog, "a", Register(Instance("s", "x", "h", 80)))
+    full = Quota(instances=1, checks=0, bytes=catalog.owners.total_of("a").bytes)
+    restarted = Instance("s", "x", "h", 50_000, incarnation=1_000_000)
+
+    assert write(catalog, "a", Register(restarted), quota=full) == [1_000_000]
+    (refused,) = write(catalog, "a", Register(Instance("s", "x", "hh", 80)), quota=full)
+    assert isinstance(refused, Refused)
+
+
 def test_admins_update_keeps_the_owner() -> None:
     catalog = with_identities()
     write(catalog, "a", Register(Instance("s", "x", "h", 1)))

@@ -210,12 +210,10 @@ class IdentityTable:
     def change_of(self, acts_for: ActFor) -> Refused | None:
         """Return a refusal if the writer's identity was changed or revoked after authorization."""
         name = acts_for.name
-        # Accept writes from the local operator, which has no entry in this table. The node that
-        # proposed the write has already authenticated the operator.
-        if name == OPERATOR:
-            return None
         identity = self.by_name.get(name)
-        if identity is not None and identity.generation == acts_for.generation:
+        # The local operator has no entry in this table. The node that proposed the write has
+        # already authenticated it.
+        if (identity and identity.generation == acts_for.generation) or name == OPERATOR:
             return None
         return Refused(
             IDENTITY_CHANGED,

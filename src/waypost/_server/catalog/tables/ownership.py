@@ -43,10 +43,11 @@ class Share(msgspec.Struct, array_like=True, gc=False):
     checks: int = 0
     bytes: int = 0
 
-    def add(self, other: "Share", sign: int = 1) -> None:
-        self.instances += sign * other.instances
-        self.checks += sign * other.checks
-        self.bytes += sign * other.bytes
+    def change(self, before: "Share", after: "Share") -> None:
+        """Update a total for a resource whose usage has changed."""
+        self.instances += after.instances - before.instances
+        self.checks += after.checks - before.checks
+        self.bytes += after.bytes - before.bytes
 
 
 _NOTHING: Final = Share("")
@@ -96,35 +97,42 @@ class OwnerTable:
         return list(self._resources.get(name, ()))
 
     def put(self, resource: Resource, share: Share) -> None:
-        self.release(resource)
-        total = self.totals[share.owner] = self.total_of(share.owner)
-        total.add(share)
+        """Set the owner and the usage of a resource."""
+        owner, before = share.owner, self.owned.get(resource, _NOTHING)
+        if before is not _NOTHING and before.owner != owner:
+            self.release(resource)
+            before = _NOTHING
+        if before is _NOTHING:
+            if owner not in self.totals:
+                self.totals[owner], self._resources[owner] = Share(owner), {}
+            self._resources[owner][resource] = None
+        total = self.totals[owner]
         # Reuse one string object for the owner name in all entries, to save memory.
         share.owner = total.owner
         self.owned[resource] = share
-        self._resources.setdefault(share.owner, {})[resource] = None
-        self._count_for_tenant(resource[0], share, 1)
+        self._count(total, resource[0], before, share)
 
     def release(self, resource: Resource) -> None:
         share = self.owned.pop(resource, None)
         if share is not None:
+            self._count(self.totals[share.owner], resource[0], share, _NOTHING)
             resources = self._resources[share.owner]
             del resources[resource]
-            if resources:
-                self.totals[share.owner].add(share, -1)
-            else:
+            if not resources:
                 del self.totals[share.owner], self._resources[share.owner]
-            self._count_for_tenant(resource[0], share, -1)
 
-    def _count_for_tenant(self, kind: str, share: Share, sign: int) -> None:
-        tenant = tenant_of(share.owner)
-        if tenant != share.owner:
+    def _count(self, own: Share, kind: str, before: Share, after: Share) -> None:
+        """Update the total of an identity and of its tenant for a change of one resource."""
+        own.change(before, after)
+        tenant = tenant_of(own.owner)
+        if tenant != own.owner:
             total = self._rule_totals[tenant] = self._rule_totals.get(tenant) or Share(tenant)
-            total.add(share, sign)
+            total.change(before, after)
             if not (total.bytes or total.instances or total.checks):
                 del self._rule_totals[tenant]
         if kind in _CAPPED:
-            self._by_kind[tenant, kind] += sign * (share.bytes if kind == KEY else 1)
+            added = (before is _NOTHING) - (after is _NOTHING)
+            self._by_kind[tenant, kind] += after.bytes - before.bytes if kind == KEY else added
             if not self._by_kind[tenant, kind]:
                 del self._by_kind[tenant, kind]
 
@@ -148,26 +156,30 @@ class OwnerTable:
         """
         owner, instances, checks, size = "", 0, 0, 0
         for resource, share in charges.items():
-            owner, before = share.owner, self.owned.get(resource)
-            if before is None or tenant_of(before.owner) != tenant_of(owner):
-                before = _NOTHING
-            instances += share.instances - before.instances
-            checks += share.checks - before.checks
-            size += share.bytes - before.bytes
-        tenant = tenant_of(owner)
-        total = self.total_of_tenant(tenant)
-        own = None if tenant == owner else self.totals.get(owner, _NOTHING)
-        for what, has, wants, limit in (
-            ("instances", total.instances, instances, quota.instances),
-            ("checks", total.checks, checks, quota.checks),
-            ("bytes", total.bytes, size, quota.bytes),
-        ):
-            if wants <= 0:
-                continue
-            if has + wants > limit:
-                return _refusal(tenant, f"{has} {what} and requested {wants} more", what, limit)
-            if own is not None and wants > fair_room(limit - has, held := getattr(own, what)):
-                return _refusal(owner, f"{held} {what} and requested {wants} more", what, limit)
+            owner = share.owner
+            instances += share.instances
+            checks += share.checks
+            size += share.bytes
+            before = self.owned.get(resource)
+            if before is not None and tenant_of(before.owner) == tenant_of(owner):
+                instances -= before.instances
+                checks -= before.checks
+                size -= before.bytes
+        return (
+            (instances > 0 and self._beyond(owner, "instances", instances, quota.instances))
+            or (checks > 0 and self._beyond(owner, "checks", checks, quota.checks))
+            or (size > 0 and self._beyond(owner, "bytes", size, quota.bytes))
+            or None
+        )
+
+    def _beyond(self, owner: str, what: str, wants: int, limit: int) -> Refused | None:
+        """Return a refusal unless an identity has room for more of one field of its quota."""
+        tenant, held = tenant_of(owner), getattr(self.totals.get(owner, _NOTHING), what)
+        has = held if tenant == owner else getattr(self.total_of_tenant(tenant), what)
+        if has + wants > limit:
+            return _refusal(tenant, f"{has} {what} and requested {wants} more", what, limit)
+        if tenant != owner and wants > fair_room(limit - has, held):
+            return _refusal(owner, f"{held} {what} and requested {wants} more", what, limit)
         return None
 
 
