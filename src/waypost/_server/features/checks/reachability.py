@@ -124,6 +124,7 @@ class _Test:
     port: int
     seen_as: str
     account: str
+    is_queued: bool = True
     failure: str = ""
 
 
@@ -134,6 +135,8 @@ class BackgroundTests:
         self._reachability = reachability
         self._queue = FairQueue[_Test]()
         self._queued = SharedLimit(QUEUED_MAX)
+        self._full: set[str] = set()
+        """The accounts that have found no room since the last test left the queue."""
         self._latest: dict[InstanceKey, _Test] = {}
         """The test of each instance's current address, if it is unfinished or has failed."""
         self._task: asyncio.Task[None] | None = None
@@ -142,14 +145,23 @@ class BackgroundTests:
     def add(self, instance: Instance, seen_as: Callable[[], str], account: str = "") -> None:
         """Queue a test of an instance's new address, unless the queue is full.
 
+        If a test of the instance is still queued, the new address takes its place.
+
         Args:
             instance: The registered instance.
             seen_as: A function that returns the address of the client that registered it.
             account: The account whose share of the queue the test uses, or "" for no share.
         """
         key = instance.service, instance.id
-        self._latest.pop(key, None)
-        if self._is_closed or not self._queued.has_room(account):
+        test = self._latest.pop(key, None)
+        if test is not None and test.is_queued and test.account == account:
+            test.host, test.port, test.seen_as = instance.host, instance.port, seen_as()
+            self._latest[key] = test
+            return
+        if account in self._full or self._is_closed:
+            return
+        if not self._queued.has_room(account):
+            self._full.add(account)
             return
         if len(self._latest) >= _RETAINED_MAX:
             del self._latest[next(iter(self._latest))]
@@ -178,7 +190,9 @@ class BackgroundTests:
         while self._queue:  # Tests may be added while the group waits for its last tasks.
             async with asyncio.TaskGroup() as group:
                 while (test := self._queue.pop()) is not None:
+                    test.is_queued = False
                     self._queued.add(test.account, -1)
+                    self._full.clear()
                     if self._latest.get(test.key) is test:
                         group.create_task(self._perform(test))
                         await asyncio.sleep(BACKGROUND_INTERVAL_S)

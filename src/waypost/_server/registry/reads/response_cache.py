@@ -12,7 +12,7 @@ Invariant: A cached response equals the encoded result of ``select`` on the curr
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection
 
 import msgspec
 
@@ -52,12 +52,11 @@ class ResponseCache:
         self._healths.clear()
         self._selected = SharedResponses()
 
-    def forget(self, services: Iterable[str]) -> None:
+    def forget(self, services: Collection[str]) -> None:
         """Invalidate the cached responses for the given services."""
-        for service in services if self._native or self._summaries or self._healths else ():
-            self._healths.pop(service, None)
-            self._native.pop(service, None)
-            self._summaries.pop(service, None)
+        for cache in (self._healths, self._native, self._summaries):
+            for service in filter(cache.__contains__, services) if cache else ():
+                del cache[service]
 
     def native(self, service: str, query: Query = PLAIN_QUERY) -> bytes | None:
         """Return the encoded tail of a ``Resolved`` message for a service.

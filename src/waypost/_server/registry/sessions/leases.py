@@ -224,6 +224,7 @@ class OwnedSessions:
     def ended(self, session: str) -> None:
         """Stop tracking a session that has ended or moved to another node."""
         self._held.pop(session, None)
+        self._unchecked.append(session)  # A later log entry may have attached it again.
 
     def changed(self, sessions: Iterable[SessionId]) -> None:
         """Queue sessions for reconciliation after a log entry has attached or ended them."""
@@ -232,11 +233,11 @@ class OwnedSessions:
     def reconcile_changed(self, find: Find, now_ns: int) -> None:
         """Start or stop tracking each changed session, depending on which node now owns it."""
         changed, self._unchecked = self._unchecked, []
-        for session_id in changed:
-            session = find(session_id)
+        for session_id in dict.fromkeys(changed):
+            session, held = find(session_id), self._held.get(session_id)
             if session is not None and session.node != self._me:
                 self.moved(session_id)
-            elif session is not None or session_id in self._held:
+            elif (session and session.attachment) != (held and held.attachment):
                 self._left_to_apis.append((now_ns + API_RESPONSE_NS, session_id))
         while self._left_to_apis and self._left_to_apis[0][0] <= now_ns:
             _, session_id = self._left_to_apis.popleft()

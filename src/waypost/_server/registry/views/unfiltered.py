@@ -206,8 +206,8 @@ class LocalView(ReadView):
         self, table: Collection[ServiceName], forget: Callable[[ServiceName], object]
     ) -> None:
         def changed(names: Collection[ServiceName]) -> None:
-            for name in names if table else ():
-                if name in table and self.catalog.service(name) is None:
+            for name in filter(table.__contains__, names) if table else ():
+                if self.catalog.service(name) is None:
                     forget(name)
 
         if self._sites is None:

@@ -50,6 +50,21 @@ async def test_addresses_are_skipped_while_the_queue_is_full() -> None:
     assert len(queued) == QUEUED_MAX
 
 
+async def test_new_address_replaces_a_queued_one_while_the_queue_is_full(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level("INFO", "waypost.health_checks")
+    tests = BackgroundTests(Reachability(Dialer()))
+    for number in range(QUEUED_MAX + 1):
+        tests.add(Instance("web", str(number), "127.0.0.1", 1), str)
+
+    tests.add(Instance("web", "0", "127.0.0.1", 2), str)
+    await wait_until(lambda: "web/0 failed" in caplog.text, "the address test has failed")
+    tests.close()
+
+    assert "127.0.0.1:2 " in tests.take_warnings("web", "0")[0]
+
+
 async def test_oldest_unreported_failure_is_dropped_at_the_limit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

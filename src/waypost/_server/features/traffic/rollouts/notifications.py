@@ -118,6 +118,8 @@ class Notifications:
         self, services: Collection[ServiceName], *, is_starting: bool = False
     ) -> None:
         catalog = self._node.catalog
+        if not (catalog.routing_rules or self._latest or self._held):
+            return
         for service in services:
             rule, before = catalog.routing_rules.get(service), self._latest.pop(service, None)
             was_held = self._held.pop(service, ())
