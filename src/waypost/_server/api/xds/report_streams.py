@@ -1,9 +1,14 @@
 """Read the streams on which Envoy and gRPC clients report their calls.
 
-The tenants share a budget for each second. A stream whose tenant has used its share is not read
-until the next second, so the client's buffer fills and the client drops the excess. The figures are
-then marked as partial. They are not scaled up, because a rollout would take one sampled failure for
-many.
+The tenants share a budget of CPU time for each second. A stream whose tenant has used its share is
+not read until the next second, so the client's buffer fills and the client drops the excess. The
+figures are then marked as partial. They are not scaled up, because a rollout would take one sampled
+failure for many.
+
+Reading a message is timed. Receiving it cannot be, because most of that work runs in gRPC's threads
+and in the TLS relay. A stream that sends often therefore pays for the CPU time of the process that
+no other report has paid for. A stream that sends rarely pays an estimate, because the time between
+its messages belongs to other work.
 
 A gRPC client drops nothing, so its reports would wait and become old. Its interval therefore grows
 with the number of its tenant's streams, which keeps them within the budget.
@@ -13,7 +18,8 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Generator
-from math import floor
+from math import floor, inf
+from time import process_time, thread_time
 from typing import Final, cast
 
 import grpc.aio
@@ -40,11 +46,22 @@ REPORT_METHODS: Final[dict[tuple[str, str], type[ReportReader]]] = {
     ("envoy.service.load_stats.v3.LoadReportingService", "StreamLoadStats"): LoadReports,
 }
 """The gRPC services and methods for reports, with the reader of each."""
-ENTRIES_PER_S: Final = 48_000
-"""The budget of all tenants, in log entries. It takes about a third of a core.
+CPU_US_PER_S: Final = 333_000
+"""The budget of all tenants, in microseconds of CPU time, which is a third of a core.
 
 One tenant's half is enough for the logs of about 5,000 requests per second.
 """
+_ENTRY_US: Final = 7
+"""The estimated CPU time for reading a log entry, which is the unit of all other estimates."""
+_OVERRUN_MAX: Final = 5
+"""The factor by which a charge may exceed its estimate.
+
+It allows for a slow machine. A longer time has another cause, such as a garbage collection.
+"""
+_UNPAID_US_MAX: Final = 50_000
+"""The CPU time that later messages can still be charged for. It covers a batch of messages."""
+_OFTEN_S: Final = 0.25
+"""The gap between two messages below which a stream sends often. Envoy's timer takes a second."""
 _MESSAGE_COST: Final = 80
 """The number of entries that take as long to read as receiving a small message."""
 _BYTES_PER_ENTRY: Final = 1_024
@@ -65,7 +82,9 @@ class ReportBudget:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._second, self._spent = 0, SharedLimit(ENTRIES_PER_S)
+        self._second, self._spent = 0, SharedLimit(CPU_US_PER_S)
+        self._paid_us = 0.0
+        """The CPU time of the process up to which the reports have been charged."""
         self._streams = SharedLimit(STREAMS_MAX)
 
     @contextlib.contextmanager
@@ -87,12 +106,25 @@ class ReportBudget:
         streams = self._streams.held_by_tenant(tenant_of(account))
         return min(streams / _LOAD_REPORTS_PER_S, INTERVAL_S_MAX)
 
-    def take(self, account: str, cost: int) -> bool:
-        """Charge an account, and return True unless it had already used its share."""
+    def unpaid_us(self) -> float:
+        """Return the recent CPU time of the process for which no account has been charged."""
+        now_us = process_time() * 1e6
+        self._paid_us = min(max(self._paid_us, now_us - _UNPAID_US_MAX), now_us)
+        return now_us - self._paid_us
+
+    def take(self, account: str, cost: int, measured_us: float | None = None) -> bool:
+        """Charge an account, and return True unless it had already used its share.
+
+        ``cost`` is the estimate in log entries. It is charged if there is no measurement.
+        """
         if (second := floor(self._clock())) != self._second:
-            self._second, self._spent = second, SharedLimit(ENTRIES_PER_S)
+            self._second, self._spent = second, SharedLimit(CPU_US_PER_S)
         if has_room := self._spent.room(account) > 0:
-            self._spent.add(account, cost)
+            cost_us = cost * _ENTRY_US
+            if measured_us is not None:
+                cost_us = min(round(measured_us), cost_us * _OVERRUN_MAX)
+            self._spent.add(account, cost_us)
+            self._paid_us += cost_us
         return has_room
 
     async def renewed(self) -> None:
@@ -120,6 +152,8 @@ class ReportStream:
         self._clock = asyncio.get_running_loop().time
         self._began_s: float | None = None
         """The start of the period of the next report, or None while nothing has been counted."""
+        self._read_s = -inf
+        """The time at which the latest message had been read."""
         self._has_counts = asyncio.Event()
         self._is_partial = False
         self._requested_s: float | None = None
@@ -163,18 +197,23 @@ class ReportStream:
                 "lower buffer_size_bytes."
             )
         self._client_info.hold_more(UNFINISHED, size)
-        while not budget.take(account, _MESSAGE_COST + size // _BYTES_PER_ENTRY):
+        cost = _MESSAGE_COST + size // _BYTES_PER_ENTRY
+        sends_often = self._clock() - self._read_s < _OFTEN_S
+        while not budget.take(account, cost, budget.unpaid_us() if sends_often else None):
             self._is_partial = True
             await budget.renewed()
         await pause()
         self._check_access()
         if self._traffic.is_collected:
+            began_s = thread_time()
             for cost in self._reader.read(data):
                 self._note_counts()
-                if cost and not budget.take(account, cost):
+                if cost and not budget.take(account, cost, (thread_time() - began_s) * 1e6):
                     self._is_partial = True
                     break
                 await pause()
+                began_s = thread_time()
+        self._read_s = self._clock()
         self._client_info.hold_more(UNFINISHED, -size)
 
     def _addresses_of(self, service: ServiceName) -> Steps[ServiceAddresses] | None:

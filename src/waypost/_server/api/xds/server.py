@@ -76,6 +76,9 @@ _OPTIONS: Final = (
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
     ("grpc.http2.max_ping_strikes", 0),
     ("grpc.server_handshake_timeout_ms", 10_000),
+    # Keep each stream's window at 64 KiB. gRPC would grow it to megabytes, and the node would
+    # then decrypt and buffer that much from a stream that it has stopped reading.
+    ("grpc.http2.bdp_probe", 0),
     ("grpc.max_receive_message_length", XDS_REQUEST_BYTES_MAX),
 )
 _FILES_SHARE: Final = 16

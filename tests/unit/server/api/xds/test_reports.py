@@ -3,6 +3,7 @@
 The entries are those that Envoy 1.40 sends. ``tests/interop/xds/test_reports.py`` uses the clients.
 """
 
+import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from copy import deepcopy
@@ -41,7 +42,7 @@ from waypost._protocol.traffic import (
 )
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.xds import report_streams
-from waypost._server.api.xds.report_streams import ENTRIES_PER_S, ReportBudget
+from waypost._server.api.xds.report_streams import CPU_US_PER_S, ReportBudget
 from waypost._server.api.xds.resources import CDS, RDS, encode_resource
 
 TEN_MS = {bucket_of(10**7): 1}
@@ -353,7 +354,9 @@ async def test_flood_is_sampled_and_marked_as_partial(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert not (await node.log(entry(ATTEMPT))).is_partial
-    monkeypatch.setattr(report_streams, "ENTRIES_PER_S", 400)
+    monkeypatch.setattr(report_streams, "CPU_US_PER_S", 2_800)
+    monkeypatch.setattr(report_streams, "thread_time", itertools.count(step=0.000_2).__next__)
+    monkeypatch.setattr(report_streams, "_OFTEN_S", 0)
     budget = ReportBudget(lambda: 0)
     monkeypatch.setattr(ReportBudget, "take", lambda _, *each, take=budget.take: take(*each))
 
@@ -363,16 +366,29 @@ async def test_flood_is_sampled_and_marked_as_partial(
     assert report.is_partial
 
 
-def test_flood_leaves_room_for_other_tenants_and_ends_with_the_second() -> None:
+@pytest.mark.parametrize("step_us", [300, 3_000], ids=["fast machine", "slow machine"])
+def test_flood_leaves_room_for_other_tenants_and_ends_with_the_second(step_us: int) -> None:
     now_s = [0.0]
     budget = ReportBudget(lambda: now_s[0])
 
-    taken = sum(budget.take("flood", 100) for _ in range(ENTRIES_PER_S // 100))
+    taken = sum(budget.take("flood", 100, step_us) for _ in range(1_000))
 
-    assert taken * 100 == ENTRIES_PER_S // 2
+    assert taken * step_us == pytest.approx(CPU_US_PER_S / 2, abs=step_us)
     assert budget.take("quiet", 100)
     now_s[0] = 1.0
     assert budget.take("flood", 100)
+
+
+def test_cpu_time_of_the_process_is_charged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    cpu_s = [100.0]
+    monkeypatch.setattr(report_streams, "process_time", lambda: cpu_s[0])
+    budget = ReportBudget(lambda: 0)
+    budget.take("earlier", 10_000, budget.unpaid_us())
+
+    cpu_s[0] += 0.003
+    budget.take("flood", 100, 1_000)
+
+    assert budget.unpaid_us() == pytest.approx(2_000)
 
 
 def test_resources_ask_for_load_reports_and_name_the_cluster_in_each_route() -> None:
