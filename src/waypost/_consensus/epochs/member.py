@@ -164,6 +164,12 @@ class Member:
         )
 
     @property
+    def fresh(self) -> Ns:
+        """The value of ``status.fresh``, which reads need more often than the rest."""
+        core = self._log.core
+        return self._catch_up.fresh if core is None else core.status.fresh
+
+    @property
     def _leader(self) -> Nid:
         """The current or expected leader, or 0 if unknown."""
         if self._log.core is not None:

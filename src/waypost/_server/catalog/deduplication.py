@@ -24,7 +24,7 @@ Invariants:
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice, takewhile
+from itertools import islice, starmap, takewhile
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
@@ -157,12 +157,13 @@ class Origins:
             The outcomes of all writes, and a map from the position of each duplicate to the
             revision at which it was first applied.
         """
+        protocols = batch.protocols or [""] * len(batch.parts)
+        if not batch.origins:
+            return list(starmap(run, zip(batch.parts, protocols, strict=True))), {}
         windows, is_read = self._windows, self.is_read
         outcomes: list[list[Outcome]] = []
         repeated: dict[int, Revision] = {}
-        origins = batch.origins or [None] * len(batch.parts)
-        protocols = batch.protocols or [""] * len(batch.parts)
-        for part, origin, protocol in zip(batch.parts, origins, protocols, strict=True):
+        for part, origin, protocol in zip(batch.parts, batch.origins, protocols, strict=True):
             if origin is None:
                 outcomes.append(run(part, protocol))
                 continue

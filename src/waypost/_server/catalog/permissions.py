@@ -141,7 +141,7 @@ def subject_of(command: Command) -> tuple[str, str] | None:
     if type(command) is Register:
         instance, session = command.instance, command.session
         if _RENAMING_KEYS.isdisjoint(instance.meta):
-            is_own_lease = session.startswith(_LEASE) and _leased(session) == instance.service
+            is_own_lease = session.rpartition("/")[0] == _LEASE + instance.service
             return instance.service, "" if is_own_lease else session
     elif type(command) is Attach and command.session.startswith(_LEASE):
         return _leased(command.session), ""

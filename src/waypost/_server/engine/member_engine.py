@@ -32,7 +32,7 @@ log = logging.getLogger("waypost.consensus")
 FRESHNESS_CACHE_NS: Final = 1_000_000
 """How long the value of ``fresh_ns`` is cached.
 
-Computing the value requires building the member's status, which is too slow to do for every read.
+Computing the value requires building the core's status, which is too slow to do for every read.
 """
 RECOVERING: Final = (
     "This node's disk has lost data or was restored from an old copy, so the node does not vote. "
@@ -86,7 +86,7 @@ class MemberEngine:
         self._peers: LogPeers | None = None
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run whenever ``members`` or ``peers`` may have changed."""
-        self._fresh_ns, self._fresh_at_ns = member.status.fresh, time_of_member.now
+        self._fresh_ns, self._fresh_at_ns = member.fresh, time_of_member.now
         self._driver = Driver(member, self, sink, applied=applied, pump=self._pump)
         self._changes: dict[int, asyncio.Future[None]] = {}
         self._last_change = -1
@@ -195,7 +195,7 @@ class MemberEngine:
             return self._external.fresh_ns
         now = self._time.clock()
         if self._fresh_ns != FOREVER and now - self._fresh_at_ns > FRESHNESS_CACHE_NS:
-            self._fresh_ns, self._fresh_at_ns = self._member.status.fresh, now
+            self._fresh_ns, self._fresh_at_ns = self._member.fresh, now
         return self._fresh_ns
 
     @property
