@@ -722,7 +722,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "S3",
         "identity-generation-is-not-checked-on-apply",
         "waypost._server.catalog.tables.identities",
-        "if identity is not None and identity.generation == acts_for.generation:",
+        "if (identity and identity.generation == acts_for.generation) or name == OPERATOR:",
         "if True:",
         ("simulate",),
     ),
