@@ -83,6 +83,7 @@ class NodeKeys:
         self.dials: dict[str, Any] = {}
         """The TLS arguments to pass to ``create_connection`` when connecting to a peer."""
         self._by_server_name: dict[str | None, ssl.SSLContext] = {}
+        self._for_unknown_names: ssl.SSLContext | None = None
         self._own_operator_key = secrets.token_bytes()
         self._changed()
 
@@ -246,7 +247,9 @@ class NodeKeys:
                 context.num_tickets = 0
                 context.sni_callback = self._choose_certificate
                 self._by_server_name[name] = context
-        self.accepts = next(iter(self._by_server_name.values()), None)
+        # Start each handshake with the context that most of them need, because a switch is slow.
+        contexts = iter(self._by_server_name.values())
+        self._for_unknown_names, self.accepts = next(contexts, None), next(contexts, None)
         if self.present is not None:
             context = self._context(ssl.PROTOCOL_TLS_CLIENT, self.present, self.trusted)
             context.set_ecdh_curve("prime256v1")
@@ -260,7 +263,7 @@ class NodeKeys:
         While the cluster secret is being rotated, this node has one certificate per secret. The
         server name shows which of these secrets the client trusts.
         """
-        context = self._by_server_name.get(name, first)
+        context = self._by_server_name.get(name, self._for_unknown_names)
         if context is not first:
             tls.context = context
 

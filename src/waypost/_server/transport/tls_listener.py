@@ -39,11 +39,8 @@ _PAUSE_S: Final = 0.001
 
 The delay gives the handshakes time to run.
 """
-_PAUSE_PER_SPENT: Final = 2
-"""The length of the pause after a batch of handshakes, as a multiple of the batch's CPU time.
-
-A factor of 2 limits handshakes to a third of the available CPU time.
-"""
+_CPU_SHARE: Final = 1 / 3
+"""The share of the time that handshakes may use. The rest is for the clients that are connected."""
 BEGIN_S: Final = 5.0
 """The timeout for the ClientHello, and for the TLS handshake once it has started.
 
@@ -64,6 +61,11 @@ _ACCEPT_AGAIN_S: Final = 0.1
 """The delay before retrying a failed ``accept`` call.
 
 The socket remains readable after the failure, so an immediate retry would cause a busy loop.
+"""
+_DEFER_S: Final = 1
+"""How long Linux holds back a connection that has sent nothing. This is the shortest value.
+
+The node then wakes up once for a connection and its ClientHello.
 """
 _PEEK_EVERY_S: Final = 0.02
 """How often to look for a client's first bytes on Windows, which has no ``SO_RCVLOWAT``.
@@ -87,8 +89,11 @@ class HandshakeQueue:
 
     def __init__(self) -> None:
         self._lanes: dict[Hashable, deque[tuple[asyncio.Future[None], Callable[[], bool]]]] = {}
-        self._is_pausing = False
+        self._room = _HANDSHAKES_AT_ONCE
+        """The number of handshakes that may still start before the next pause."""
+        self._began_s = time.monotonic()
         self.spent_s = 0.0
+        """The CPU time of the handshakes since ``_began_s``, when the last pause ended."""
         queue = self
 
         class TimedTls(ssl.SSLObject):
@@ -102,6 +107,15 @@ class HandshakeQueue:
         self.timed_tls: type[ssl.SSLObject] = TimedTls
         """An ``SSLObject`` subclass that adds the CPU time of its handshakes to ``spent_s``."""
 
+    def admit(self) -> bool:
+        """Return True if a handshake may start now. Otherwise, it must ``wait``."""
+        if not self._room:
+            return False
+        self._room -= 1
+        if not self._room:
+            asyncio.get_running_loop().call_later(_PAUSE_S, self._pause)
+        return True
+
     async def wait(self, lane: Hashable, has_left: Callable[[], bool] = lambda: False) -> None:
         """Wait for this connection's turn to start its TLS handshake.
 
@@ -111,8 +125,7 @@ class HandshakeQueue:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = self._lanes.setdefault(lane, deque())
         waiting.append((turn, has_left))
-        if not self._is_pausing:
-            self._next()
+        self._next()
         try:
             await turn
         finally:
@@ -122,12 +135,15 @@ class HandshakeQueue:
                 waiting.popleft()
 
     def _pause(self) -> None:
-        pause_s, self.spent_s = _PAUSE_PER_SPENT * self.spent_s, 0.0
-        asyncio.get_running_loop().call_later(pause_s, self._next)
+        pause_s = self._began_s + self.spent_s / _CPU_SHARE - time.monotonic()
+        asyncio.get_running_loop().call_later(max(0.0, pause_s), self._resume)
+
+    def _resume(self) -> None:
+        self._room, self._began_s, self.spent_s = _HANDSHAKES_AT_ONCE, time.monotonic(), 0.0
+        self._next()
 
     def _next(self) -> None:
-        begun = 0
-        while self._lanes and begun < _HANDSHAKES_AT_ONCE:
+        while self._lanes and self._room:
             lane = next(iter(self._lanes))
             waiting = self._lanes.pop(lane)
             if not waiting:
@@ -135,14 +151,10 @@ class HandshakeQueue:
             turn, has_left = waiting.pop()
             if turn.done() or has_left():
                 turn.cancel()
-            else:
+            elif self.admit():
                 turn.set_result(None)
-                begun += 1
             if waiting:
                 self._lanes[lane] = waiting
-        self._is_pausing = begun > 0
-        if self._is_pausing:
-            asyncio.get_running_loop().call_later(_PAUSE_S, self._pause)
 
 
 class TlsListener:
@@ -173,6 +185,8 @@ class TlsListener:
         self._files_max = files_max()
         self._loop = asyncio.get_running_loop()
         listener.setblocking(False)
+        if sys.platform == "linux":
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, _DEFER_S)
         self._listen()
 
     def close(self) -> None:
@@ -227,29 +241,30 @@ class TlsListener:
         try:
             client.setblocking(False)
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            async with asyncio.timeout(BEGIN_S) as timeout:
-                head = await _peek(client, _RECORD_HEAD_BYTES)
-                context = None
-                if head.startswith(_TLS):
-                    # Wait for the whole ClientHello record before queueing. Otherwise, an attacker
-                    # could get many connections through the queue with partial records and then
-                    # complete all their handshakes at the same time.
-                    size = _RECORD_HEAD_BYTES + int.from_bytes(head[3:], "big")
-                    rank = self._rank(await _peek(client, size))
-                    queue = self._queue_of_nodes if rank == "node" else self._queue
-                    timeout.reschedule(self._loop.time() + QUEUED_S)
-                    await queue.wait((network, rank), lambda: _has_left(client))
-                    timeout.reschedule(self._loop.time() + BEGIN_S)
-                    context = self._context()
-                    assert context is not None, "A TLS listener must always have a TLS context."
-                    context.sslobject_class = queue.timed_tls
-                elif not self._takes_plain:
-                    return
-                await self._loop.connect_accepted_socket(
-                    self._make_protocol,
-                    socket.socket(fileno=client.detach()),  # The transport now owns the socket.
-                    ssl=context,
-                )
+            until_s = self._loop.time() + BEGIN_S
+            head = await _peek(client, _RECORD_HEAD_BYTES, until_s)
+            context = None
+            if head.startswith(_TLS):
+                # Wait for the whole ClientHello record before queueing. Otherwise, an attacker
+                # could get many connections through the queue with partial records and then
+                # complete all their handshakes at the same time.
+                size = _RECORD_HEAD_BYTES + int.from_bytes(head[3:], "big")
+                rank = self._rank(await _peek(client, size, until_s))
+                queue = self._queue_of_nodes if rank == "node" else self._queue
+                if not queue.admit():
+                    async with asyncio.timeout(QUEUED_S):
+                        await queue.wait((network, rank), lambda: _has_left(client))
+                context = self._context()
+                assert context is not None, "A TLS listener must always have a TLS context."
+                context.sslobject_class = queue.timed_tls
+            elif not self._takes_plain:
+                return
+            await self._loop.connect_accepted_socket(
+                self._make_protocol,
+                socket.socket(fileno=client.detach()),  # The transport now owns the socket.
+                ssl=context,
+                ssl_handshake_timeout=None if context is None else BEGIN_S,
+            )
         except OSError as error:
             log.debug("Connection setup failed: %s", error)
 
@@ -267,10 +282,15 @@ def _has_left(client: socket.socket) -> bool:
     return bool(poll.poll(0))
 
 
-async def _peek(client: socket.socket, size: int) -> bytes:
+async def _peek(client: socket.socket, size: int, until_s: float) -> bytes:
     """Wait for the first ``size`` bytes from a client, and return them without consuming them."""
     if (data := _peek_now(client, size)) is not None:
         return data
+    async with asyncio.timeout_at(until_s):
+        return await _peek_later(client, size)
+
+
+async def _peek_later(client: socket.socket, size: int) -> bytes:
     if sys.platform == "win32":
         while (data := _peek_now(client, size)) is None:  # noqa: ASYNC110
             await asyncio.sleep(_PEEK_EVERY_S)

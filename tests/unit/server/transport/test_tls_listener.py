@@ -21,6 +21,9 @@ class StuckQueue(HandshakeQueue):
         self.arrived = asyncio.Semaphore(0)
         self.dropped = 0
 
+    def admit(self) -> bool:
+        return False
+
     async def wait(self, lane: Hashable, has_left: Callable[[], bool] = lambda: False) -> None:
         self.arrived.release()
         try:
