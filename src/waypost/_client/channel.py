@@ -475,8 +475,9 @@ class Channel:
         self._has_connected = True
         self.refusal = None
         log.info("Connected to the registry at %s.", connection.address)
-        self._listener.connected(connection)
+        # Wake the waiters first, so that their requests are sent together with the listener's.
         self._notify_waiters()
+        self._listener.connected(connection)
 
     def _warn_of_end(self, left_ms: int) -> None:
         """Schedule a warning that the token is about to expire.

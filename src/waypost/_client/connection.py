@@ -176,6 +176,7 @@ class Connection(asyncio.Protocol):
         self._written: set[int] = set()
         self._outbox: list[bytes] = []
         self._is_flush_due = False
+        self._prepare: Callable[[], None] = _nothing
         self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
         self._can_send = asyncio.Event()
         self._can_send.set()
@@ -375,12 +376,19 @@ class Connection(asyncio.Protocol):
 
     # Sending
 
+    def flush_soon(self, prepare: Callable[[], None]) -> None:
+        """Call ``prepare`` just before the next write, which then includes the frames it sends."""
+        self._prepare = prepare
+        self._flush_soon()
+
     def _flush_soon(self) -> None:
         if not self._is_flush_due:
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
+        prepare, self._prepare = self._prepare, _nothing
+        prepare()
         self._is_flush_due = False
         if self._outbox and self._transport is not None and not self._why:
             self._last_sent_at = self._loop.time()

@@ -142,6 +142,8 @@ class Due(msgspec.Struct, frozen=True, eq=False):
     desired: DesiredInstance
     version: int
     command: Register | RegisterChecked | Deregister
+    is_first: bool
+    """Whether no earlier command can have registered the instance."""
 
 
 class DesiredState:
@@ -257,7 +259,8 @@ class DesiredState:
                 break
             is_due = desired.version > desired.acknowledged and desired.under_way is None
             if is_due and desired.state != "disabled":
-                desired.under_way = Due(desired, desired.version, _command(desired))
+                is_first = not desired.has_been_sent
+                desired.under_way = Due(desired, desired.version, _command(desired), is_first)
                 desired.has_been_sent = True
                 taken.append(desired.under_way)
         return taken
@@ -293,10 +296,22 @@ class DesiredState:
         desired.newer = by.incarnation
         return desired if self._stands_down(desired) else None
 
-    def failed(self, due: Due) -> None:
-        """Make a command eligible for resending after it has failed or timed out."""
+    def failed(self, due: Due, *, is_undone: bool = False) -> None:
+        """Make a command eligible for resending. ``is_undone`` means that it had no effect."""
         if due.desired.under_way is due:
             due.desired.under_way = None
+            if is_undone:
+                self._undone(due)
+
+    def _undone(self, due: Due) -> None:
+        """Let an instance that was never registered leave without a command.
+
+        That command would wait for a session that the registry may never attach.
+        """
+        if due.is_first:
+            due.desired.has_been_sent = False
+            if due.desired.state == "leaving":
+                self._end(due.desired, "left")
 
     def postpone(self, desired: DesiredInstance) -> None:
         """Move an instance to the back of the queue, so that other instances are sent first."""
@@ -333,6 +348,7 @@ class DesiredState:
     def _refused(self, due: Due, refused: Refused) -> bool:
         desired = due.desired
         if refused.code == UnknownSession.code:
+            self._undone(due)
             return True
         if refused.code == TooOld.code:
             return False  # The registry has forgotten this write, so send it as a new write.

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from waypost._client.os_threads import start_thread
+from waypost._protocol.name_caches import name_cache
 
 LOOKUP_TIMEOUT_S: Final = 12.0
 """How long to wait for the first lookup of a name.
@@ -262,6 +263,7 @@ def lookup_allowance_s(host: str) -> float:
     return 0.0 if is_ip_address(host) else LOOKUP_TIMEOUT_S
 
 
+@name_cache(NAMES_MAX)
 def is_ip_address(host: str) -> bool:
     """Return True if ``host`` is an IP address, which needs no lookup."""
     if not host[:1].isdigit() and ":" not in host:

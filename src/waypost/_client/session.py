@@ -1,8 +1,9 @@
 """The client's session, which keeps its instances registered.
 
 Each client has one session. Its lease and grace period are the shortest that any registration
-requested. On each new connection, the session is attached first, and then all missing instances are
-sent in one write.
+requested. On each new connection, the pending commands follow the ATTACH request without waiting
+for its response, so that the node can store both in one log entry. The response shows which
+instances are missing, and another write restores them.
 """
 
 import asyncio
@@ -89,9 +90,11 @@ class ClientSession:
         self._lease_ms: tuple[int, int] | None = None
         """The session's TTL and grace period, or None until an instance with a TTL is registered.
         """
+        self._requested_ms = self._lease_ms
+        """The TTL and grace period of the latest ATTACH request."""
         self._is_attached = False
         self._attach_denial: Denied | None = None
-        self._attaching: asyncio.Task[None] | None = None
+        self._attaching: asyncio.Future[bytes] | None = None
         self._connection: Connection | None = None
         self._is_careful = False
         """Whether commands are currently sent one at a time instead of in batches.
@@ -209,11 +212,13 @@ class ClientSession:
 
     def push(self) -> None:
         """Send all pending commands, after attaching the session to the connection if necessary."""
-        if self._connection is None or self._attaching is not None or self._retry.is_due:
+        if self._connection is None or self._retry.is_due:
             return
-        if self._lease_ms is not None and not self._is_attached:
-            self._attaching = self._loop.create_task(self._attach(self._connection))
-            return
+        if self._attaching is not None:
+            if self._requested_ms != self._lease_ms:
+                return  # A new instance needs a shorter lease, which must be attached first.
+        elif self._lease_ms is not None and not self._is_attached:
+            self._attach(self._connection, self._lease_ms)
         self._writes.open()
         if self._is_careful and self.desired_state.is_busy:
             return
@@ -281,9 +286,7 @@ class ClientSession:
         """Stop sending commands until the next connection is established."""
         self._connection = None
         self._is_attached = False
-        if self._attaching is not None:
-            self._attaching.cancel()
-            self._attaching = None
+        self._attaching = None
         self._retry.cancel()
         self._notify_waiters()
 
@@ -315,6 +318,8 @@ class ClientSession:
         """Close the session. The registry then removes the session's instances immediately."""
         for task in list(self._verifying):
             task.cancel()
+        if self._attaching is not None:  # Registrations may have followed the request.
+            await asyncio.wait([self._attaching], timeout=GOODBYE_S)
         if not await self._report_crashes():
             self._is_attached = False  # The lease expires instead, which is a crash too.
         connection, was_attached = self._connection, self._is_attached
@@ -350,13 +355,18 @@ class ClientSession:
             self._lease_ms = ttl_ms, grace_ms
             self._is_attached = False
 
-    async def _attach(self, connection: Connection) -> None:
-        assert self._lease_ms is not None
-        lease_ms = self._lease_ms
-        connection.lease_ms = lease_ms[0]
+    def _attach(self, connection: Connection, lease_ms: tuple[int, int]) -> None:
+        self._requested_ms, connection.lease_ms = lease_ms, lease_ms[0]
         body = wire.encode(wire.AttachSession(self._session_id, *lease_ms))
+        self._attaching = connection.start_request(wire.ATTACH, body)
+        self._attaching.add_done_callback(partial(self._attached, connection))
+
+    def _attached(self, connection: Connection, response: "asyncio.Future[bytes]") -> None:
+        if response is not self._attaching:
+            response.exception()  # Keep asyncio from logging the error of an earlier connection.
+            return
         try:
-            attached = wire.decode_attached(await connection.request(wire.ATTACH, body))
+            attached = wire.decode_attached(response.result())
             outcome = attached.outcomes[0]
             if isinstance(outcome, Refused):
                 raise error_of(outcome)
@@ -369,7 +379,7 @@ class ClientSession:
             return
         self._attaching = self._attach_denial = None
         self._retry.succeeded()
-        self._is_attached = lease_ms == self._lease_ms
+        self._is_attached = self._requested_ms == self._lease_ms
         self.desired_state.attached(attached.revision, _by_key(attached.holds))
         self.push()
 
@@ -380,7 +390,7 @@ class ClientSession:
         if future.cancelled() or error is not None:
             self._on_no_response(due, error)
             return
-        if isinstance(self._retry.error, Denied):
+        if isinstance(self._retry.error, Denied) and self._attach_denial is None:
             self._retry.succeeded()
         written = future.result()
         must_attach = self.desired_state.completed(due, written.outcome, written.revision)
@@ -407,7 +417,9 @@ class ClientSession:
             self._notify_waiters()
             self.push()
             return
-        self.desired_state.failed(due)
+        self.desired_state.failed(due, is_undone=isinstance(error, Denied))
+        if due.desired.has_ended:
+            self._notify_waiters()
         if isinstance(error, Denied) and due is self._alone:
             # Keep retrying, because an admin may grant the permission later. Move this instance to
             # the back of the queue so that it does not block the others.

@@ -23,7 +23,9 @@ asyncio reads 256 KB by default, for which the allocator maps and unmaps memory 
 class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     """The protocol of a TCP connection, and the transport of the protocol that runs inside TLS.
 
-    Wait for ``handshake``, check the certificate, and then call ``start``.
+    Wait for ``handshake``, check the certificate, and then call ``start``. The protocol must write
+    first, because the last message of the handshake waits for that write. The server then reads
+    both together.
     """
 
     def __init__(self, context: ssl.SSLContext, server_hostname: str) -> None:
@@ -43,7 +45,8 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             raise ConnectionResetError
         self._protocol = protocol
         protocol.connection_made(self)
-        self._process()
+        if self._incoming.pending:
+            self._process()
 
     # The transport for the inner protocol
 
@@ -99,6 +102,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             if not self.handshake.done():
                 self._tls.do_handshake()
                 self.handshake.set_result(self._tls.getpeercert(binary_form=True) or b"")
+                return
             while self._protocol is not None and self._incoming.pending:
                 records.append(self._tls.read(_RECORD_BYTES))
                 if not records[-1]:

@@ -5,8 +5,8 @@ after a temporary error, and on the next connection after a disconnect. Retries 
 or a permanent error arrives, when all callers have stopped waiting, or when the batch is so old
 that the registry might no longer recognize it as a duplicate.
 
-Nothing is sent before ``open``, because a write that refers to a session fails unless the session
-is attached.
+Nothing is sent before ``open``, because a write that refers to a session must follow the request
+that attaches the session.
 """
 
 import asyncio
@@ -169,7 +169,6 @@ class WriteSender:
         self._window: WriteWindow[asyncio.Future[Written]] = WriteWindow(channel.identity.next_id)
         self._connection: Connection | None = None
         self._is_open = False
-        self._is_flush_due = False
         self._refused: dict[int, _Batch] = {}
         """The batches that failed temporarily and are waiting for a retry."""
         self._loop = asyncio.get_running_loop()
@@ -250,12 +249,10 @@ class WriteSender:
     # Sending
 
     def _flush_soon(self) -> None:
-        if self._is_open and not self._is_flush_due:
-            self._is_flush_due = True
-            self._loop.call_soon(self._flush)
+        if self._is_open and self._connection is not None:
+            self._connection.flush_soon(self._flush)
 
     def _flush(self) -> None:
-        self._is_flush_due = False
         if self._is_open:
             for batch in self._window.take():
                 batch.sent_at = self._loop.time()

@@ -8,6 +8,7 @@ import ssl
 import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import cast
 
 import pytest
 from cryptography import x509
@@ -237,6 +238,7 @@ async def _tls_pair(
         reader, port = asyncio.StreamReader(limit=1 << 24), server.sockets[0].getsockname()[1]
         protocol = asyncio.StreamReaderProtocol(reader)
         await connect_to_node(protocol, ["127.0.0.1"], port, FINGERPRINT)
+        cast("asyncio.Transport", vars(reader)["_transport"]).write(b"!")  # Ends the handshake.
         writer = await accepted.get()
         try:
             yield reader, writer

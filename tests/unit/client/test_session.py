@@ -351,8 +351,8 @@ async def test_deregistration_during_an_outage_is_sent_on_reconnect() -> None:
         nodes[0].responders[wire.HELLO] = ScriptedNode.welcome
         for _ in range(2):
             await next_write(nodes[0])  # Skip the original registrations.
-        register, deregister = await next_write(nodes[0])
-        assert deregister == Deregister("orders", "goes", 7)
+        assert await next_write(nodes[0]) == [Deregister("orders", "goes", 7)]
+        (register,) = await next_write(nodes[0])
         assert register.instance.id == "stays"
 
 
@@ -410,6 +410,7 @@ async def test_session_is_reattached_after_an_invalid_session_fault() -> None:
         peer.fault(frame_id, "invalid", "not attached to this connection", field="session")
 
     async with scenario() as (registry, nodes):
+        await registry.register("orders", port=2)
         nodes[0].responders[wire.WRITE] = wrong_session
 
         registration = await registry.register("orders", port=1)

@@ -1,8 +1,10 @@
 """Tests for writes that the log rejects, and for writes forwarded by other nodes."""
 
 from collections.abc import Callable
+from functools import partial
 
 from waypost._protocol.commands import (
+    Attach,
     Deregister,
     DropKey,
     Origin,
@@ -13,7 +15,7 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.writes.queue import RETRY_S, WriteQueue
+from waypost._server.registry.writes.queue import GATHER_S, RETRY_S, WriteQueue
 from waypost._server.registry.writes.replica import Replica
 from waypost._server.transport.peer_frames import (
     FORWARD,
@@ -105,6 +107,59 @@ class LeadingLog(RefusingLog):
 
     def append(self, payload: bytes, request_id: int) -> None:
         self.appended.append((payload, request_id))
+
+
+class GatheringLog(LeadingLog):
+    """A leader whose timers end the gathering of sessions."""
+
+    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> "GatheringLog":
+        assert delay_s == GATHER_S
+        self.later.append(callback)
+        return self
+
+    def attach(self, *sessions: str) -> None:
+        """Attach sessions in one iteration of the event loop."""
+        for session in sessions:
+            part = encode_part([Attach(session, "a", 1_000, 0)])
+            self.writes.gather(session, partial(self.writes.offer, part, self, 1))
+        self.run()
+
+
+def test_clients_that_connect_one_by_one_do_not_wait() -> None:
+    log = GatheringLog()
+    log.writes.changed(log)
+
+    for session in "abc":
+        log.attach(session, session)  # The second call stands for the client's first write.
+
+    assert (len(log.appended), log.later) == (3, [])
+
+
+def test_sessions_share_an_entry_while_many_clients_connect() -> None:
+    log = GatheringLog()
+    log.writes.changed(log)
+    log.attach("a", "b")
+
+    for session in "cdefg":
+        log.attach(session)
+    assert len(log.appended) == 1
+    log.later.pop()()
+    log.run()
+
+    assert len(log.appended) == 2
+    assert not log.replica.has_open_batch
+
+
+def test_other_write_does_not_wait_for_sessions() -> None:
+    log = GatheringLog()
+    log.writes.changed(log)
+    log.attach("a", "b")
+
+    log.writes.offer(encode_part([PutKey("a", b"")]), log, 1)
+    log.attach("c")
+
+    assert len(log.appended) == 2
+    assert not log.replica.has_open_batch
 
 
 def test_leader_responds_once_when_all_parts_are_committed() -> None:

@@ -108,6 +108,8 @@ def _registration(command: Register, own: ConnectionSession) -> Register:
         is_attached = own.id and session == own.name
         session = own.id if is_attached else own.id_of(session)
     if session and session not in (own.id, own.attaching):
+        if own.refusal is not None:
+            raise own.refusal.with_traceback(None)
         raise Invalid(
             "The session is not attached to this connection. Attach it first.", field="session"
         )

@@ -189,8 +189,11 @@ class RequestHandler:
                 "The first frame must be HELLO. Complete the handshake before sending requests."
             )
         try:
-            if kind == wire.WRITE:
+            if kind == wire.WRITE and not self.session.attaching:
                 self._write(frame_id, body)
+            elif kind == wire.WRITE:
+                write = partial(self._write, frame_id, body)
+                self._node.writes.gather(self.session.attaching, write)
             elif kind == wire.RESOLVE:
                 self._resolve(frame_id, wire.decode_resolve(body))
             elif kind == wire.PING:
@@ -662,13 +665,11 @@ class RequestHandler:
         service = validate_service(verify.service)
         self._require(wire.VERIFY, "test the reachability of", service)
         instance = self._reads.record(service, verify.id).instance
-        test, usage = self._features.reachability.test, self._connection.client_info.usage
+        reachability, usage = self._features.reachability, self._connection.client_info.usage
         account = usage.account if usage and self._connection.client_info.principal else ""
-        self._respond_later(
-            frame_id,
-            wire.VERIFIED,
-            partial(test, instance.host, instance.port, self._client_address, account),
-        )
+        reachability.require_room(account)  # Most requests of a starting fleet end here.
+        test = partial(reachability.test, instance.host, instance.port)
+        self._respond_later(frame_id, wire.VERIFIED, partial(test, self._client_address, account))
 
     @property
     def _client_address(self) -> str:

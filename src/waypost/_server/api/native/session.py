@@ -1,5 +1,7 @@
 """Attach and detach the session of one native-protocol connection."""
 
+from functools import partial
+
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Command, Detach, Outcome, encode_part
 from waypost._server.api.native.framed_connection import FramedConnection
@@ -27,6 +29,7 @@ class ConnectionSession:
         "id",
         "name",
         "principal",
+        "refusal",
     )
 
     def __init__(
@@ -45,9 +48,12 @@ class ConnectionSession:
         """The name that the client chose for the session."""
         self.attaching = ""
         """The id of the session while its ATTACH request is in progress."""
+        self.refusal: WaypostError | None = None
+        """The error of the latest ATTACH request, which also fails the registrations behind it."""
 
     def attach(self, frame_id: int, attach: wire.AttachSession) -> None:
         """Handle an ATTACH request."""
+        self.refusal = None
         validate_ttl(attach.ttl_ms)
         if attach.ttl_ms == 0 or not 0 <= attach.grace_ms <= attach.ttl_ms:
             raise Invalid(
@@ -68,13 +74,18 @@ class ConnectionSession:
                 "connection.",
                 field="session",
             )
-        self._node.admit("register")
         command = Attach(session, self._node.name, attach.ttl_ms, attach.grace_ms)
-        if self.principal is not None:
-            self.principal.require([command])
+        try:
+            self._node.admit("register")
+            if self.principal is not None:
+                self.principal.require([command])
+        except WaypostError as error:
+            self.refusal = error
+            raise
         self.attaching, self.name = session, attach.session
         self._connection.write_began()
-        self._offer(command, _Attaching(self, command), frame_id)
+        offer = partial(self._offer, command, _Attaching(self, command), frame_id)
+        self._node.writes.gather(session, offer)
 
     def id_of(self, session: str) -> str:
         """Convert a session name chosen by the client to the session's id in the catalog."""

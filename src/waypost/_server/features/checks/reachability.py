@@ -72,7 +72,8 @@ class Reachability:
             else " Check that the provider is listening and that no firewall blocks the port."
         )
         target = join_host_port(host, port)
-        self._admit(account)
+        self.require_room(account)
+        self._this_second.add(account)
         try:
             await self._dial(host, port, seen_as, account)
         except TimeoutError:
@@ -105,7 +106,8 @@ class Reachability:
         async with self._slots.hold(account), asyncio.timeout(DIAL_TIMEOUT_S):
             await self._dialer.dial(host, origin, lambda address: _connect(address, port))
 
-    def _admit(self, account: str) -> None:
+    def require_room(self, account: str) -> None:
+        """Raise ``NotDialled`` if an account has used up its tests for this second."""
         if (now_s := time.monotonic()) >= self._second_ends_s:
             self._second_ends_s, self._this_second = now_s + 1, SharedLimit(TESTS_PER_S_MAX)
         if not self._this_second.has_room(account):
@@ -114,7 +116,6 @@ class Reachability:
                 "and none is left for this one. Try again later.",
                 is_busy=True,
             )
-        self._this_second.add(account)
 
 
 @dataclass(slots=True, eq=False)
@@ -209,7 +210,7 @@ class BackgroundTests:
 
 async def _connect(address: str, port: int) -> None:
     """Open a TCP connection and close it immediately."""
-    _, writer = await asyncio.open_connection(address, port)
-    writer.close()
-    with contextlib.suppress(OSError):
-        await writer.wait_closed()
+    transport, _ = await asyncio.get_running_loop().create_connection(
+        asyncio.Protocol, address, port
+    )
+    transport.close()

@@ -3,6 +3,9 @@
 New writes collect in an open batch while the previous batch is being written to disk. The open
 batch is appended as soon as the disk write finishes.
 
+While many clients connect, the writes that attach their sessions gather for ``GATHER_S``. Any other
+write ends the wait.
+
 Pending writes are rerouted when the leader changes. A write that definitely did not reach the log
 is retried. A write with an unknown outcome is retried only if it has a deduplication id
 (``Origin``), which prevents the write from being applied twice.
@@ -31,6 +34,12 @@ RETRY_S: Final = 0.005
 """The delay before rejected writes are retried.
 
 The delay is long enough to avoid a busy loop, and short enough to add little latency.
+"""
+GATHER_S: Final = 0.025
+"""The time from a batch that attaches several sessions to the next batch that attaches any.
+
+A log entry costs every node about as much as a TLS handshake, and the handshakes space the clients
+too far apart to share a disk sync. About ten of them arrive in this time.
 """
 FORWARDED_BYTES_MAX: Final = 32 << 20
 """The queue size above which the leader rejects forwarded writes.
@@ -65,6 +74,9 @@ class WriteQueue:
         self.cluster_clock = ClusterClock(wall_ms)
         self._is_flush_due = False
         self._is_retry_due = False
+        self._is_gathering = False
+        self._gathered: set[str] = set()
+        """Up to two of the sessions that the open batch attaches."""
         self._timers = timers
         self.slow_log = SlowLog(clock())
 
@@ -113,13 +125,30 @@ class WriteQueue:
             self._replica.offer(part, commands, owner, request_id, origin, protocol)
         else:
             self.forwarding.offer(part, commands, owner, request_id, origin, protocol)
+        self._is_gathering = False
         if not self._is_flush_due:
             self.flush_soon()
+
+    def gather(self, session: str, offer: Callable[[], None]) -> None:
+        """Call ``offer``, whose write may wait for other clients that attach their sessions."""
+        if len(self._gathered) < 2:
+            self._gathered.add(session)
+        before = self._is_gathering, self._is_flush_due
+        self._is_flush_due = True  # Keep ``offer`` from scheduling a flush.
+        try:
+            offer()
+        finally:
+            self._is_gathering, self._is_flush_due = before
+        self.flush_soon()
+
+    def _stop_gathering(self) -> None:
+        self._is_gathering = False
+        self.flush_soon()
 
     def flush_soon(self) -> None:
         """Schedule a flush for the end of this event loop iteration, if any writes are queued."""
         log = self._log
-        if self._is_flush_due or log is None:
+        if self._is_flush_due or self._is_gathering or log is None:
             return
         if self.leads:
             is_due = not log.is_busy and self._replica.has_open_batch
@@ -143,6 +172,11 @@ class WriteQueue:
             stamp_ms = self.cluster_clock.stamp(self._replica.catalog, self._clock())
             batch_id, payload = self._replica.seal(stamp_ms, self._wall_ms())
             log.append(payload, batch_id)
+        if self._gathered and not (self._replica.has_open_batch or self.forwarding.has_open):
+            if len(self._gathered) > 1:
+                self._is_gathering = True
+                self._timers.call_later(GATHER_S, self._stop_gathering)
+            self._gathered.clear()
 
     def cluster_ms(self, now_ns: int) -> int:
         """Return the current cluster time in milliseconds.
