@@ -5,7 +5,8 @@ The tests count function calls instead of time, so the results are the same on e
 
 import asyncio
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -19,17 +20,22 @@ from waypost._server.api.rest.app import RestApi
 from waypost._server.runtime import scheduler
 
 FEW, MANY = 100, 6_400
-READS_HISTORY = "GET /api/v1/releases/ten"
-"""An uncached request whose cost rises with each round, because each round adds to the history.
-
-Only the first round has its lowest cost, so that round needs several samples.
-"""
 
 
 @pytest.fixture
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     """Use asyncio's loop, because the profiler cannot see the iterations of uvloop."""
     return asyncio.new_event_loop
+
+
+@contextmanager
+def without_earlier_timers(loop: Any) -> Iterator[None]:
+    """Postpone the loop's timers, whose periodic work would count toward a slow request."""
+    timers, loop._scheduled = loop._scheduled, []
+    try:
+        yield
+    finally:
+        loop._scheduled = sorted(timers + loop._scheduled)
 
 
 async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
@@ -41,18 +47,23 @@ async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
             iterations.append(0)
         iterations[-1] += event in ("call", "c_call")
 
-    sys.setprofile(called)
-    try:
-        await asyncio.to_thread(operation)
-    finally:
-        sys.setprofile(None)
+    loop: Any = asyncio.get_running_loop()
+    await asyncio.sleep(0)  # The timers that are due run before the request.
+    with without_earlier_timers(loop):
+        while loop._ready:
+            await asyncio.sleep(0)
+        sys.setprofile(called)
+        try:
+            await asyncio.to_thread(operation)
+        finally:
+            sys.setprofile(None)
     return sum(iterations), max(iterations)
 
 
 async def costs(
     count: int, operations: Callable[[ApiClients], Operations], rounds: int
 ) -> dict[str, tuple[int, int]]:
-    """Return each request's lowest cost, because some rounds build indexes or run timers."""
+    """Return each request's lowest cost, because some rounds build indexes."""
     async with running_server(dns_port=0) as server:
         await server.registry.write(list(contents(count)))
         clients = ApiClients(server.native_address, server.http_address, server.addresses["dns"])
@@ -60,8 +71,7 @@ async def costs(
         found: dict[str, list[tuple[int, int]]] = {}
         for _ in range(rounds):
             for name, operation in operations(clients):
-                for _ in range(5 if name == READS_HISTORY else 1):
-                    found.setdefault(name, []).append(await calls_of(operation))
+                found.setdefault(name, []).append(await calls_of(operation))
         clients.__exit__()
         return {name: min(each) for name, each in found.items()}
 
