@@ -48,6 +48,8 @@ class Relay:
         self.is_flowing = asyncio.Event()
         """While this event is clear, the relay holds all data back, as if the target hung."""
         self.is_flowing.set()
+        self.delay_s = 0.0
+        """The time for which the relay holds each chunk back, as a long link would."""
 
     def switch(self, target: str) -> None:
         """Reset all connections, and forward new ones to another address."""
@@ -74,6 +76,8 @@ class Relay:
         with closing(writer), suppress(OSError):
             while (data := await reader.read(65_536)) and not writer.is_closing():
                 await self.is_flowing.wait()
+                if self.delay_s:
+                    await asyncio.sleep(self.delay_s)
                 if not writer.is_closing():
                     writer.write(data)
 

@@ -5,9 +5,9 @@ The channel connects in the background and reconnects until it is closed, in the
 before it closes the old connection, so a provider never appears disconnected. It does the same when
 a node becomes unresponsive, well before the connection times out.
 
-Each node advertises the other cluster members. A client that discovers new members on its first
-connection moves once to a random member. Otherwise, all clients would stay on the one address that
-they were configured with.
+Each node advertises the members and the usable learners. A client that discovers new nodes on its
+first connection may move once to one of them. Otherwise, all clients would stay on the addresses
+that they were configured with.
 
 The listener's ``connected`` method runs as soon as a connection is established, so its requests are
 sent first and in one batch. ``disconnected`` runs when the connection is lost.
@@ -15,7 +15,7 @@ sent first and in one batch. ``disconnected`` runs when the connection is lost.
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Protocol
 
@@ -80,7 +80,7 @@ SKIP_AFTER_S: Final = 0.3
 One node that drops packets would otherwise make a third of all new clients use an outdated cache.
 """
 SPREAD_S: Final = 2.0
-"""The average delay before a new client reconnects to a randomly chosen cluster member.
+"""The average delay before a new client reconnects to a randomly chosen node.
 
 Reconnecting spreads clients evenly across the nodes. The delay lets short-lived clients exit
 without opening a second connection.
@@ -286,8 +286,13 @@ class Channel:
         others = [address for address in self._failover.others if address != than.address]
         start = self._failed_searches % (len(others) or 1)
         others = others[start:] + others[:start]
-        others.sort(key=lambda address: bool(start) or str(address) != than.redirect_address)
-        for address in others:
+        if recommended := _addresses([than.redirect_address] if than.redirect_address else []):
+            # Any other node would only pass the client on, unless the client cannot reach the nodes
+            # at their advertised addresses.
+            is_advertised = str(than.address) in than.welcome.members
+            is_usable = than.is_open and not than.is_silent
+            others = recommended + ([] if able and is_advertised and is_usable else others)
+        for address in dict.fromkeys(others):
             try:
                 other = await open_connection(address, self._connect_timeout_s, self.identity)
             except WaypostError as error:
@@ -415,6 +420,8 @@ class Channel:
             log.log(level, "Cannot fail over from %s. %s", connection.address, error)
             self._failed_searches += 1
             self._searched_at = self._loop.time()
+            if connection.redirect_address:  # The node keeps running, so the client can stay.
+                connection.redirect_address, connection.is_going_away = "", False
             return None
         if was_silent and connection.is_open and not connection.is_silent:
             other.abort("the previous node is responding again")
@@ -470,7 +477,10 @@ class Channel:
         self._leave = self._loop.create_future()
         connection.on_going = connection.on_silent = self.leave
         self._failover.moved(connection.address)
-        self._learn(connection)
+        connection.on_nodes = self._learn
+        if (fresh := self._learn(connection.welcome.members)) and not self._has_connected:
+            wait_s = SPREAD_S * (0.5 + self._random())
+            self._spreading = self._loop.call_later(wait_s, self._spread, fresh)
         self._warn_of_end(0 if self.identity.login.token else connection.welcome.token_left_ms)
         self._has_connected = True
         self.refusal = None
@@ -493,29 +503,33 @@ class Channel:
                 (left_ms - early_ms) / 1000, log.warning, text, early_ms / 3_600_000
             )
 
-    def _learn(self, connection: Connection) -> None:
-        members: list[Address] = []
-        for text in connection.welcome.members:
-            try:
-                members += parse_addresses(text)
-            except Invalid as error:
-                log.info(
-                    "Ignoring an invalid member address from %s. %s", connection.address, error
-                )
-        has_found = bool(self._failover.learn(members))
+    def _learn(self, nodes: Sequence[str]) -> list[Address]:
+        """Store the addresses of the nodes, and return the new ones."""
+        fresh = self._failover.learn(_addresses(nodes))
         self._prefetch_names()
-        if has_found and not self._has_connected:
-            wait_s = SPREAD_S * (0.5 + self._random())
-            self._spreading = self._loop.call_later(wait_s, self._spread)
+        return fresh
 
-    def _spread(self) -> None:
-        """Switch nodes with probability 1 - 1/n, to spread clients evenly over n nodes."""
-        if self._random() * len(self._failover.others) >= 1:
+    def _spread(self, fresh: list[Address]) -> None:
+        """Switch to each discovered node with probability 1/n, to spread clients over n nodes."""
+        index, connection = int(self._random() * len(self._failover.others)), self.connection
+        if index < len(fresh) and connection is not None and not self._leave.done():
+            connection.redirect_address = str(fresh[index])
             self.leave()
 
     def _notify_waiters(self) -> None:
         self._changed.set()
         self._changed.clear()
+
+
+def _addresses(texts: Sequence[str]) -> list[Address]:
+    """Parse the addresses that a node has sent, and skip the invalid ones."""
+    addresses: list[Address] = []
+    for text in texts:
+        try:
+            addresses += parse_addresses(text)
+        except Invalid as error:
+            log.info("Ignoring an invalid node address from the registry. %s", error)
+    return addresses
 
 
 def _is_same_node(a: Connection, b: Connection) -> bool:

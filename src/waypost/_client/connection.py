@@ -149,6 +149,7 @@ class Connection(asyncio.Protocol):
         self.is_going_away = False
         self.redirect_address = ""
         """The address of a less loaded node, if this node recommended one."""
+        self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
         self.on_moved: Callable[[], None] = _nothing
         self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
         self.next_id = origin.next_id
@@ -347,6 +348,8 @@ class Connection(asyncio.Protocol):
             self.is_going_away = True
             self.redirect_address = wire.decode_text(body) if body else ""
             self.on_going()
+        elif kind == wire.NODES:
+            self.on_nodes(wire.decode_nodes(body))
         elif kind == wire.MOVED:
             self.on_moved()
         elif kind == wire.SUPERSEDED:

@@ -8,9 +8,9 @@ handshake has timed out, the next attempt therefore gets the longest timeout.
 After a stable connection is lost, the next attempt is immediate. A connection that closes within
 ``LIVED_MS`` counts as a failure, to avoid hammering a node that accepts and then drops connections.
 
-Addresses are shuffled so that clients spread over all nodes. Members that the registry advertises
-are inserted at random positions, so one configured address is enough. Configured addresses are
-never removed.
+Addresses are shuffled so that clients spread over all nodes. Nodes that the registry advertises
+are added, so one configured address is enough. A node that it no longer advertises is tried last,
+because its machine may be gone. Configured addresses are never removed.
 
 Invariants: ``_at`` is the index of the next address, and ``_failures`` counts the failures since
 the last stable connection. This module reads no clock and uses an injected random source.
@@ -109,17 +109,14 @@ class Failover:
         """Cap the backoff at ``within_ms``, so that the client reconnects before its lease ends."""
         self._hurry_ms = min(self._hurry_ms, within_ms)
 
-    def learn(self, members: Sequence[Address]) -> list[Address]:
-        """Update the list of cluster members, and return the newly added addresses."""
-        at = self._order[self._at]
-        fresh = [member for member in dict.fromkeys(members) if member not in self._order]
-        for address in fresh:
-            self._order.insert(int(self._random() * (len(self._order) + 1)), address)
-        retained = self._given | {at, *members}
-        for address in [each for each in self._order if each not in retained]:
-            if len(self._order) > ADDRESSES_MAX:
-                self._order.remove(address)  # This node is no longer a cluster member.
-        self._at = self._order.index(at)
+    def learn(self, nodes: Sequence[Address]) -> list[Address]:
+        """Update the list of advertised nodes, and return the newly added addresses."""
+        at, *others = self.others
+        fresh = [node for node in dict.fromkeys(nodes) if node not in self._order]
+        wanted = self._given.union(nodes)
+        first = _shuffled([each for each in others if each in wanted] + fresh, self._random)
+        last = [each for each in others if each not in wanted]
+        self._order, self._at = [at, *first, *last[: max(0, ADDRESSES_MAX - 1 - len(first))]], 0
         return fresh
 
     def next(self) -> Attempt:
@@ -167,6 +164,8 @@ class Failover:
 
     def moved(self, address: Address) -> None:
         """Record that the client is now connected to this address."""
+        if address not in self._order:
+            self._order.append(address)
         self._at = self._order.index(address)
 
     @property

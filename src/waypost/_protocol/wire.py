@@ -185,6 +185,8 @@ CONFIRM: Final = 57
 
 The body is a revision. The client returns it once it has applied the watch's earlier events.
 """
+NODES: Final = 58
+"""The frame kind with which a node replaces the addresses in ``Welcome.members``."""
 RULES: Final = 60
 """The frame kind that carries routing rules by service name, in a watch of all services.
 
@@ -265,7 +267,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deadline_ms: int
     """How long either side waits for an expected frame before it closes the connection."""
     members: tuple[str, ...] = ()
-    """The native addresses of all nodes in the registry. Empty for a single-node registry."""
+    """The native addresses of the members and the usable learners. Empty for a single node."""
     leader: str = ""
     """The name of the last known leader, or "" if there is none."""
     token_left_ms: int = 0
@@ -994,6 +996,7 @@ decode_login_token = msgspec.msgpack.Decoder(LoginToken).decode
 decode_write = msgspec.msgpack.Decoder(list[ClientCommand]).decode
 decode_attach = msgspec.msgpack.Decoder(AttachSession).decode
 decode_text = msgspec.msgpack.Decoder(str).decode
+decode_nodes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_bytes = msgspec.msgpack.Decoder(bytes).decode
 decode_number = msgspec.msgpack.Decoder(int).decode
 decode_outcomes = msgspec.msgpack.Decoder(Outcomes).decode

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from tests.support.fleets import enforce, fleet, rebalance_quickly, wait_until_spread
 from tests.support.native_peer import Peer
 from tests.support.ports import free_port
 from tests.support.secured import administer, allow
@@ -58,6 +59,26 @@ async def send_hello(server: EtcdNode, **fields: object) -> Peer:
     peer = await Peer.connect(server.host_and_port("native"))
     peer.raw(encode_frame(peer_frames.PEER_HELLO, 0, peer_frames.encode(hello)))
     return peer
+
+
+async def test_clients_spread_to_a_new_node_and_survive_the_loss_of_their_first(
+    settings: EtcdSettings, secret: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rebalance_quickly(monkeypatch)
+    async with (
+        diskless(settings, "a", secret_file=secret) as a,
+        diskless(settings, "b", secret_file=secret) as b,
+    ):
+        await wait_until_linked(a, b)
+        async with (
+            fleet(a, await enforce(a)),
+            diskless(settings, "c", secret_file=secret) as c,
+        ):
+            await wait_until_spread([a, b, c])
+
+            await a.kill()
+
+            await wait_until_spread([b, c])
 
 
 async def test_restarted_node_is_linked_at_its_new_address_with_its_new_key(

@@ -28,7 +28,7 @@ from waypost._protocol.host_port import split_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.versions import NEWEST, Build
 from waypost._server.catalog.snapshot_format import dump, load
-from waypost._server.cluster.peer_calls import RELAY, STAGE
+from waypost._server.cluster.peer_calls import STAGE
 from waypost._server.cluster.restore import restore
 from waypost._server.pki.cluster_secret import (
     ClusterSecret,
@@ -247,7 +247,7 @@ async def test_learner_gets_the_new_secret_only_if_named(
         assert a.node.fingerprint not in [each.fingerprint for each in attacker.keys.trusted]
 
 
-async def test_learner_cannot_relay_a_secret_through_a_member(tmp_path: Path) -> None:
+async def test_learner_cannot_send_a_secret_to_another_learner(tmp_path: Path) -> None:
     async with Cluster(tmp_path, "", spares="abc") as cluster:
         await cluster.launch("a", must_be_secured=True)
         file = str(secret_path(tmp_path / "a"))
@@ -258,8 +258,12 @@ async def test_learner_cannot_relay_a_secret_through_a_member(tmp_path: Path) ->
         offered = ClusterSecret(generate_cluster_secret())
         stage = wire.encode([offered.fingerprint, offered.text])
 
-        with pytest.raises(Rejected, match="cannot be relayed"):
-            await attacker.peers.call("a", RELAY, wire.encode((STAGE, stage)))
+        async def is_refused() -> bool:
+            with pytest.raises((Rejected, Unavailable)) as caught:
+                await attacker.peers.call("b", STAGE, stage)
+            return "Only a member" in caught.value.message
+
+        await wait_until(is_refused, "the learners are connected, and the secret is refused")
 
         await victim.barrier()
         assert not victim.keys.staged

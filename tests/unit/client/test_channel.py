@@ -202,6 +202,45 @@ async def test_searches_back_off_while_no_node_has_a_leader(
         assert caplog.text.count("Cannot fail over") == 1
 
 
+async def test_client_follows_a_redirect_to_an_unknown_node() -> None:
+    async with scenario(2) as (_, listener, nodes), scripted() as new:
+        await listener.received.get()
+
+        nodes[0].peer.send(wire.GOING, 0, str(new.address))
+
+        second = await listener.received.get()
+        assert second is not None
+        assert second.address == new.address
+
+
+async def test_client_stays_if_the_recommended_node_is_unusable() -> None:
+    def without_the_last_leader(nodes: list[ScriptedNode]) -> None:
+        for node in nodes:
+            node.members = tuple(str(each.address) for each in nodes)
+        nodes[0].leader = nodes[1].leader = "a"
+
+    async with scenario(3, without_the_last_leader) as (channel, listener, nodes):
+        first = await listener.received.get()
+
+        nodes[0].peer.send(wire.GOING, 0, str(nodes[2].address))
+        await asyncio.sleep(3)
+
+        assert channel.connection is first
+        assert [len(node.peers) for node in nodes] == [1, 0, 1]
+
+
+async def test_client_fails_over_to_a_node_that_was_added_after_it_connected() -> None:
+    async with scenario(1) as (_, listener, (old,)), scripted() as new:
+        await listener.received.get()
+
+        old.peer.send(wire.NODES, 0, [str(old.address), str(new.address)])
+        old.peer.send(wire.GOING, 0)
+
+        second = await listener.received.get()
+        assert second is not None
+        assert second.address == new.address
+
+
 async def test_closing_during_a_failover_closes_both_connections() -> None:
     async with scenario(2) as (channel, listener, nodes):
         first = await listener.received.get()

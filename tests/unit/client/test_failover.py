@@ -158,6 +158,16 @@ def test_discovered_addresses_are_tried_along_with_configured_ones() -> None:
     assert {next(addresses) for _ in range(3)} == {A, B, C}
 
 
+@given(st.integers(0, 2**32))
+def test_node_that_is_no_longer_advertised_is_tried_last(seed: int) -> None:
+    failover = Failover([A], Random(seed).random)
+    failover.learn([A, B, C])
+
+    failover.learn([A, C])
+
+    assert failover.others == [A, C, B]
+
+
 def test_discovery_keeps_the_current_address() -> None:
     random = Random(3)
     failover = Failover([A, B], random.random)

@@ -106,7 +106,9 @@ class CatchUp:
         if message.number == known.number and message.leader != self.leader:
             self.leader = message.leader
             self._outbox.status_is_due = True
-        if message.age >= 0:
+        # A learner that reaches only followers has recent data, but it cannot forward writes, and
+        # the leader expires its sessions. It must count as cut off, as a follower would.
+        if message.age >= 0 and src == message.leader:
             self._freshness.offer(message.echo - message.age, message.commit)
         if self._targets and src == self._target and message.echo == self._sent:
             is_fresh = 0 <= message.age <= STALE_AFTER_ELECTIONS * self._election

@@ -4,9 +4,9 @@ Clients that fail over to another node do not return on their own. Without rebal
 node to restart would have no clients, and the next node failure could affect most of them.
 
 Rebalancing starts only after the set of nodes has been stable for ``QUIET_NS``, because a rolling
-restart already moves clients repeatedly. A node that is clearly above its share then redirects the
-surplus at a steady rate. Each node moves only its own surplus, so the cluster as a whole never
-moves too many clients.
+restart already moves clients repeatedly. If a node is clearly above or below its share, the nodes
+then redirect their surplus at a steady rate. Each node moves only its own surplus, so the cluster
+as a whole never moves too many clients. Members and learners get the same share.
 
 This module does no I/O and reads no clock.
 """
@@ -27,13 +27,13 @@ REPORT_NS: Final = 3_000_000_000
 
 Peers report every second. If a peer misses three reports, no more clients are moved to that peer.
 """
-SHARE_MAX: Final = 1.1
-"""The ratio of a node's client count to the cluster average above which clients are rebalanced.
+DEVIATION_MAX: Final = 0.1
+"""The deviation of a node's client count from the average above which clients are rebalanced.
 
 The 10% margin prevents normal fluctuations from triggering a rebalance.
 """
-SURPLUS_MIN: Final = 4
-"""The minimum number of excess clients that triggers a rebalance.
+DEVIATION_MIN: Final = 4
+"""The minimum number of excess or missing clients that triggers a rebalance.
 
 A smaller imbalance is not worth forcing clients to reconnect.
 """
@@ -41,6 +41,11 @@ STEPS: Final = 12
 """The approximate number of seconds that a node takes to redirect its excess clients.
 
 Redirecting clients gradually avoids a burst of reconnections.
+"""
+MOVES_PER_S_MAX: Final = 200
+"""The number of clients that all nodes together redirect per second.
+
+A new node may receive all of them, and needs up to half of a core for their handshakes.
 """
 
 
@@ -71,7 +76,9 @@ class ClientRebalance:
             self._peers, self._quiet_since_ns = frozenset(peers), now_ns
         share = (own + sum(peers.values())) / (len(peers) + 1)
         surplus = int(own - share)
-        is_uneven = own > SHARE_MAX * share and surplus >= SURPLUS_MIN
+        # In a large cluster, a new node leaves each of the others only slightly above its share.
+        deviation = max(own - share, share - min(peers.values(), default=own))
+        is_uneven = deviation > DEVIATION_MAX * share and deviation >= DEVIATION_MIN
         is_quiet = now_ns - self._quiet_since_ns >= QUIET_NS
         if not is_quiet or surplus <= 0 or not (self._pace or is_uneven):
             self._pace = 0
@@ -82,7 +89,8 @@ class ClientRebalance:
                 "This node has %d clients and is moving %d of them to other nodes.", own, surplus
             )
         addresses: list[str] = []
-        for _ in range(min(surplus, self._pace)):
+        senders = 1 + sum(count > share for count in peers.values())
+        for _ in range(min(surplus, self._pace, max(1, MOVES_PER_S_MAX // senders))):
             emptiest = min(peers, key=peers.__getitem__)
             peers[emptiest] += 1
             addresses.append(emptiest)

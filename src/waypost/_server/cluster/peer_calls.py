@@ -40,11 +40,6 @@ JOIN: Final = "join"
 """The RPC that adds the calling node to the cluster (``waypost serve --join``)."""
 STAGE: Final = "stage a secret"
 """The RPC that sends a new cluster secret to a node, or checks if the node has that secret."""
-RELAY: Final = "relay a broadcast"
-"""The one-way RPC through which a learner reaches the other learners.
-
-The request body is the method and the body of the broadcast.
-"""
 
 RESPONSE_TIMEOUT_S: Final = 3.0
 """The default timeout for a call to a peer.
@@ -107,7 +102,7 @@ class PeerCalls:
         """Call a method without waiting for the response."""
         self._send(nid, CALL, peer_frames.encode(PeerCall(0, method, body)))
 
-    async def deliver(self, src: int, method: str, body: bytes) -> bytes:
+    async def _deliver(self, src: int, method: str, body: bytes) -> bytes:
         """Run this node's handler for a method, and return its response."""
         handler = self._handlers.get(method)
         if handler is None:
@@ -171,7 +166,7 @@ class PeerCalls:
 
     async def _respond(self, src: int, call: PeerCall) -> None:
         try:
-            body = await self.deliver(src, call.method, call.body)
+            body = await self._deliver(src, call.method, call.body)
         except WaypostError as error:
             await self._send_response(src, CALL_FAULT, _fault(call.request_id, error))
         except Exception:  # The calling node must get a response even after an unexpected error.

@@ -3,12 +3,12 @@
 Every node regularly sends its peers its own log position and the members that it cannot reach. Each
 node therefore also knows about broken links between other members, and a lagging member is detected
 even if the leader's record of its progress is wrong. The reports also carry the cluster time and
-the wall clock.
+the wall clock, measure the round trip, and introduce the learners to each other.
 """
 
 import asyncio
 import statistics
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 import msgspec
@@ -44,6 +44,12 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The sender's cluster time, or 0 if the sender has only an estimate."""
     wall_ms: int
     """The sender's Unix time."""
+    sent_ns: int
+    """The sender's monotonic time."""
+    echo_ns: int
+    """The ``sent_ns`` of the recipient's latest report plus the time since its arrival, or 0."""
+    learners: dict[int, tuple[str, str]]
+    """From a member to a learner, the name and address of each connected learner."""
 
 
 _decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
@@ -70,7 +76,15 @@ def missing_members(listed: Collection[str], epoch: Epoch, me: int) -> Iterator[
 class PeerHealth:
     """One node's view of the health of the cluster's members."""
 
-    def __init__(self, node: Node, engine: MemberEngine, peers: Peers, calls: PeerCalls) -> None:
+    def __init__(
+        self,
+        node: Node,
+        engine: MemberEngine,
+        peers: Peers,
+        calls: PeerCalls,
+        on_introduction: Callable[[], None],
+    ) -> None:
+        self._on_introduction = on_introduction
         self._node, self._engine, self._peers, self._calls = node, engine, peers, calls
         self._clock = node.clock
         self._me = peers.me.nid
@@ -83,6 +97,10 @@ class PeerHealth:
         self._targets: dict[int, tuple[int, int]] = {}
         """The index that each lagging node must reach next, and since when it has been missing."""
         self._unreachable: list[int] = []
+        self._offsets_ns: dict[int, int] = {}
+        """For each connected peer, the ``sent_ns`` of its latest report minus the arrival time."""
+        self.round_trips_ns: dict[int, int] = {}
+        """The shortest round trip to each connected peer. The longer ones include queueing."""
         self._checked_ns = node.clock()
         calls.serve(HEALTH, self._take_report)
 
@@ -100,13 +118,46 @@ class PeerHealth:
         cluster_ms = writes.cluster_ms(self._clock()) if writes.cluster_clock.is_running else 0
         durable = engine.member_status.durable
         wall_ms = self._node.wall_ms()
-        report = HealthReport(engine.applied, durable, self._unreachable, cluster_ms, wall_ms)
+        now_ns, members, offset_ns = self._clock(), engine.members, self._offsets_ns.get(nid)
+        introduced = self._peers.present if self._me in members and nid not in members else ()
+        report = HealthReport(
+            engine.applied,
+            durable,
+            self._unreachable,
+            cluster_ms,
+            wall_ms,
+            sent_ns=now_ns,
+            echo_ns=0 if offset_ns is None else now_ns + offset_ns,
+            learners={
+                each.nid: (each.name, each.address)
+                for each in introduced
+                if each.nid not in members and each.nid != nid and each.has_disk
+            },
+        )
         self._calls.send_oneway(nid, HEALTH, peer_frames.encode(report))
+
+    def peer_left(self, nid: int) -> None:
+        """Forget the round trip to a peer, which may return on another machine."""
+        self._offsets_ns.pop(nid, None)
+        self.round_trips_ns.pop(nid, None)
+
+    def introduced(self) -> dict[int, Peer]:
+        """Return the other learners that the members have reported to this learner."""
+        reports = (report for _, report in self._reports.values())
+        return {nid: Peer(*each) for report in reports for nid, each in report.learners.items()}
 
     async def _take_report(self, src: int, body: bytes) -> bytes:
         report, now_ns = _decode_report(body), self._clock()
+        if self._peers.hello_of(src) is not None:
+            self._offsets_ns[src] = report.sent_ns - now_ns
+            # An echo that was meant for this node's previous process can lie in the future.
+            if 0 < report.echo_ns <= now_ns:
+                took_ns = now_ns - report.echo_ns
+                self.round_trips_ns[src] = min(took_ns, self.round_trips_ns.get(src, took_ns))
         if src in self._engine.members:
-            self._reports[src] = now_ns, report
+            before, self._reports[src] = self._reports.get(src), (now_ns, report)
+            if report.learners or (before and before[1].learners):
+                self._on_introduction()
             if report.cluster_ms:
                 self._node.writes.cluster_clock.follow(report.cluster_ms, now_ns)
         else:

@@ -11,11 +11,11 @@ from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._protocol.versions import Build
 from waypost._protocol.wire import ClusterRequest, ClusterState, Drained, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
+from waypost._server.cluster.learners import NEAR_NS, Learners
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.peer_calls import (
-    RELAY,
     RENEW,
     RESPONSE_TIMEOUT_S,
     SEEN,
@@ -39,12 +39,11 @@ from waypost._server.transport.peer_frames import (
     PeerHello,
 )
 from waypost._server.transport.peers import Peers
-from waypost.errors import ProtocolViolation, Rejected, Unavailable, UnknownSession, WaypostError
+from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, WaypostError
 
 log = logging.getLogger("waypost.cluster")
 
-_decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int, bool]).decode
-_decode_relayed = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
+_decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int]).decode
 _decode_drained = msgspec.msgpack.Decoder(Drained).decode
 
 
@@ -78,7 +77,7 @@ class Cluster:
         self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
         self.calls = PeerCalls(self.peers.send, self.name_of)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
-        self._health = PeerHealth(node, engine, self.peers, self.calls)
+        self._health = PeerHealth(node, engine, self.peers, self.calls, self._reconnect)
         self.membership = Membership(
             me,
             engine,
@@ -95,17 +94,17 @@ class Cluster:
             else LogReplication(node, engine, snapshots, self.peers, self.name_of)
         )
         self._rebalance = ClientRebalance()
+        self._learners = Learners()
+        self._has_handed_over = False
         node.problems.add_readiness(self._health.problems)
         node.problems.add(self._health.clock_problems)
         self._search = MemberSearch(engine, self.peers, addresses, self._reconnect)
         self._on_claim = on_claim
-        self._channels: set[str] = set()
         self._tasks: list[asyncio.Task[None]] = []
         self._start(self.security.keep_recording(), "node key recorder")
         self._start(self._health.run(), "member monitor")
         self.calls.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
-        self.calls.serve(RELAY, self._relay)
         engine.on_change.append(self._reconnect)
 
     def join(self) -> None:
@@ -118,7 +117,7 @@ class Cluster:
         self._start(self.membership.keep_addresses(), "member address recorder")
 
     def _reconnect(self) -> None:
-        address_of, peers = self._search.address_of, self._engine.peers
+        address_of, peers = self._search.address_of, self._health.introduced() | self._engine.peers
         self.peers.want({nid: address_of(nid, peer.address) for nid, peer in peers.items()})
 
     def _start(self, work: Coroutine[object, None, None], name: str) -> None:
@@ -130,12 +129,15 @@ class Cluster:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.calls.close()
+        if self._has_handed_over:
+            self._report_clients(None)
         if self._replication is not None:
             await self._replication.close()
         await self.peers.close()
 
     async def hand_over(self) -> None:
         """Transfer leadership to another node if this node is the leader."""
+        self._has_handed_over = True
         await self.membership.hand_over()
 
     def name_of(self, nid: int) -> str:
@@ -168,61 +170,35 @@ class Cluster:
     async def all_seen(self, service: str, revision: int, deadline_ms: int) -> Drained:
         """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
-        A member that is not connected is reported instead of awaited. Otherwise, every drain would
+        A node that is not connected is reported instead of awaited. Otherwise, every drain would
         last until its deadline while one node is down.
         """
         connected = list(self.peers.present)
-        absent = self._engine.serving - {self._me.name, *(hello.name for hello in connected)}
-        relay = self._relaying_member()
+        absent = self.serving - {self._me.name, *(hello.name for hello in connected)}
         results = await asyncio.gather(
-            *(
-                self._seen_at(peer, service, revision, deadline_ms, is_relay=peer.nid == relay)
-                for peer in connected
-            )
+            *(self._seen_at(peer, service, revision, deadline_ms) for peer in connected)
         )
         return _total(Drained(revision, 0, 0, tuple(absent)), results)
 
     async def _seen_at(
-        self, peer: PeerHello, service: str, revision: int, deadline_ms: int, *, is_relay: bool
+        self, peer: PeerHello, service: str, revision: int, deadline_ms: int
     ) -> Drained:
-        body = peer_frames.encode((service, revision, deadline_ms, is_relay))
-        within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S * (1 + is_relay)
+        body = peer_frames.encode((service, revision, deadline_ms))
+        within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
         try:
             return _decode_drained(await self.calls.call(peer.nid, SEEN, body, within_s))
         except WaypostError as error:
             log.info("A peer did not confirm the drain of %s: %s", service, error)
             return Drained(revision, 0, 0, (peer.name,))
 
-    async def _seen(self, src: int, body: bytes) -> bytes:
-        service, revision, deadline_ms, is_relay = _decode_drain(body)
+    async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+        service, revision, deadline_ms = _decode_drain(body)
         # Catch up with the log first. This node cannot send a revision to its watchers until the
         # node has applied that revision.
         await self._node.barrier()
-        relayed = asyncio.gather(
-            *(
-                self._seen_at(peer, service, revision, deadline_ms, is_relay=False)
-                for peer in (self._other_learners(src) if is_relay else ())
-            )
-        )
-        (watchers, unseen), results = await asyncio.gather(
-            self._node.observers.watches.all_seen(service, revision, deadline_ms / 1000), relayed
-        )
-        return peer_frames.encode(_total(Drained(revision, watchers, unseen, ()), results))
-
-    def _relaying_member(self) -> int | None:
-        """Return the member that reaches the other learners for this node, if it is a learner.
-
-        Learners are not connected to each other.
-        """
-        members = self._engine.members
-        if self._me.nid in members:
-            return None
-        return next((hello.nid for hello in self.peers.present if hello.nid in members), None)
-
-    def _other_learners(self, learner: int) -> list[PeerHello]:
-        """Return the connected nodes that a learner does not reach itself."""
-        reached = {learner, *self._engine.member_status.peers}
-        return [hello for hello in self.peers.present if hello.nid not in reached]
+        watches = self._node.observers.watches
+        watchers, unseen = await watches.all_seen(service, revision, deadline_ms / 1000)
+        return peer_frames.encode(Drained(revision, watchers, unseen, ()))
 
     def members(self) -> list[MemberView]:
         return self.membership.state().members
@@ -232,28 +208,13 @@ class Cluster:
 
     def channel(self, method: str, on_message: Receiver) -> Channel:
         """Pass incoming messages for ``method`` to ``on_message``, and return a sender."""
-        self._channels.add(method)
         self.calls.serve(method, lambda _, body: on_message(body))
         return _Channel(self, method)
 
     def broadcast(self, method: str, body: bytes) -> None:
         """Call a method on all other nodes, without waiting for the responses."""
-        relay = self._relaying_member()
         for hello in self.peers.present:
-            if hello.nid == relay:
-                self.calls.send_oneway(hello.nid, RELAY, peer_frames.encode((method, body)))
-            else:
-                self.calls.send_oneway(hello.nid, method, body)
-
-    async def _relay(self, src: int, relayed: bytes) -> bytes:
-        method, body = _decode_relayed(relayed)
-        # The recipients see this member as the sender. Only the handlers of channels ignore the
-        # sender, whereas others trust a member more than a learner, for example with a new secret.
-        if method not in self._channels:
-            raise Rejected(f"The peer call {method!r} cannot be relayed. Send it directly.")
-        for hello in self._other_learners(src):
             self.calls.send_oneway(hello.nid, method, body)
-        return await self.calls.deliver(src, method, body)
 
     async def handle(self, request: ClusterRequest) -> ClusterState:
         """Perform a client's membership request and return the cluster's state."""
@@ -275,7 +236,24 @@ class Cluster:
         peers = self.peers
         nids = [nid for nid, peer in self._engine.members.items() if peer.name == name]
         nids += [hello.nid for hello in peers.present if hello.name == name]
-        return max((peers.last_contact_ns(nid) for nid in nids), default=0)
+        return max((peers.departed_ns.get(name, 0), *map(peers.last_contact_ns, nids)))
+
+    @property
+    def serving(self) -> set[str]:
+        """The names of the nodes that may have clients, including the unreachable ones."""
+        introduced = (peer.name for peer in self._health.introduced().values())
+        return {*self._engine.serving, *self._learners.serving(self._clock()), *introduced}
+
+    def learner_addresses(self) -> tuple[str, ...]:
+        """Return the addresses of the learners that this node's clients should use."""
+        members, round_trips_ns = self._engine.members, self._health.round_trips_ns
+        near = [
+            hello
+            for hello in (self._me, *self.peers.present)
+            if hello.nid not in members
+            and (hello is self._me or round_trips_ns.get(hello.nid, NEAR_NS) < NEAR_NS)
+        ]
+        return self._learners.offered(near, self._clock())
 
     @property
     def are_reachable(self) -> bool:
@@ -287,10 +265,29 @@ class Cluster:
 
         Return one target address for each client that should be redirected to another node.
         """
-        count = peer_frames.encode(own)
-        for hello in self.peers.present:
-            self.peers.send(hello.nid, CLIENTS, count)
+        me, members = self._me, self._engine.members
+        if me.nid in members or me.nid not in self._engine.member_status.epoch.sources:
+            self._report_clients(own)  # A removed member must not get more clients.
         return self._rebalance.due(own, self._clock())
+
+    def _report_clients(self, count: int | None) -> None:
+        self._note_learner(self._me, count)
+        body = peer_frames.encode(count)
+        for hello in self.peers.present:
+            self.peers.send(hello.nid, CLIENTS, body)
+
+    def _note_learner(self, hello: PeerHello, clients: int | None) -> None:
+        if clients is None or hello.nid in self._engine.members:
+            self._learners.stopped(hello.name)
+        else:
+            self._learners.ready(hello.name, self._clock())
+
+    def _take_clients(self, hello: PeerHello, clients: int | None) -> None:
+        self._note_learner(hello, clients)
+        if clients is not None:
+            self._node.liveness.others_serve(self._clock())
+            if hello.address in self._node.client_addresses:
+                self._rebalance.reported(hello.address, clients, self._clock())
 
     # New connections
 
@@ -368,10 +365,8 @@ class Cluster:
         if CALL <= kind <= CALL_FAULT:
             self.calls.take(src, kind, body)
         elif kind == CLIENTS:
-            hello = self.peers.hello_of(src)
-            if hello is not None and hello.address in self._node.native_addresses:
-                clients = peer_frames.decode_clients(body)
-                self._rebalance.reported(hello.address, clients, self._clock())
+            if (hello := self.peers.hello_of(src)) is not None:
+                self._take_clients(hello, peer_frames.decode_clients(body))
         elif kind != PEER_PING:
             log.debug(
                 "Ignoring a frame of unknown kind %d from node %s, which may run a newer version.",
@@ -387,6 +382,7 @@ class Cluster:
     def peer_left(self, src: int) -> None:
         """Fail the pending calls and any snapshot transfer to a peer that has disconnected."""
         self.calls.lost(src)
+        self._health.peer_left(src)
         if self._replication is not None:
             self._replication.lost(src)
 

@@ -18,6 +18,8 @@ class Clients:
     def __init__(self, now_ns: int) -> None:
         self.connections = 0
         """The number of open native connections."""
+        self.learner_addresses: tuple[str, ...] = ()
+        """The addresses of the learners that clients should use besides the members."""
         self.on_move: list[Callable[[], None]] = []
         """Callbacks that redirect all clients to another node."""
         self.on_rebalance: list[Callable[[list[str]], None]] = []
@@ -41,9 +43,11 @@ class Clients:
         """Return whether it is time to compare client counts again."""
         return now_ns - self._rebalanced_ns >= REBALANCE_NS
 
-    def rebalance(self, peers: PeerNodes, now_ns: int) -> None:
-        """Redirect surplus clients to the nodes that have fewer clients."""
+    def rebalance(self, peers: PeerNodes, now_ns: int, *, is_ready: bool) -> None:
+        """Redirect surplus clients to the nodes that have fewer clients, if this node is ready."""
         self._rebalanced_ns = now_ns
-        addresses = peers.share_clients(self.connections)
-        for rebalance in self.on_rebalance:
-            rebalance(addresses)
+        if is_ready:
+            addresses = peers.share_clients(self.connections)
+            for rebalance in self.on_rebalance:
+                rebalance(addresses)
+        self.learner_addresses = peers.learner_addresses()

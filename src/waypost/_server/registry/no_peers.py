@@ -80,6 +80,13 @@ class NoPeers:
     def last_contact_ns(self, name: str) -> int:
         return 0
 
+    @property
+    def serving(self) -> set[str]:
+        return set()
+
+    def learner_addresses(self) -> tuple[str, ...]:
+        return ()
+
     def share_clients(self, own: int) -> list[str]:
         return []
 

@@ -373,13 +373,18 @@ class Node:
         self.expired_instances.forget_old(self.writes.cluster_ms(now))
         if self.audit_trail is not None:
             self.audit_trail.tick()
-        if self.clients.is_rebalance_due(now) and self.is_ready()[0]:
-            self.clients.rebalance(self.peers, now)
+        if self.clients.is_rebalance_due(now):
+            self.clients.rebalance(self.peers, now, is_ready=self.is_ready()[0])
         self.observers.tick(now, self.catalog)
         for callback in self.on_tick:
             callback()
 
     # Status
+
+    @property
+    def client_addresses(self) -> tuple[str, ...]:
+        """The native addresses of the members, and of the learners that clients should use."""
+        return self.native_addresses + self.clients.learner_addresses
 
     def is_ready(self) -> tuple[bool, str]:
         """Return whether this node accepts writes, and a message that describes its state."""

@@ -137,6 +137,15 @@ class PeerNodes(PeerChannels, Protocol):
         ...
 
     @property
+    def serving(self) -> set[str]:
+        """The names of the nodes that may have clients, including the unreachable ones."""
+        ...
+
+    def learner_addresses(self) -> tuple[str, ...]:
+        """Return the addresses of the learners that this node's clients should use."""
+        ...
+
+    @property
     def are_reachable(self) -> bool:
         """Return True if another node is reachable, so that clients can be redirected to it."""
         ...

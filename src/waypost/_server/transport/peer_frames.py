@@ -55,7 +55,8 @@ STREAM_DONE: Final = 84
 CLIENTS: Final = 85
 """The frame type that reports a node's number of clients.
 
-A node sends this frame every second while it accepts new clients.
+A node sends this frame every second while it accepts new clients. It sends nil once it has moved
+its clients before a planned stop.
 """
 
 
@@ -323,5 +324,5 @@ decode_stream_begin = msgspec.msgpack.Decoder(StreamBegin).decode
 decode_stream_want = msgspec.msgpack.Decoder(StreamWant).decode
 decode_stream_chunk = msgspec.msgpack.Decoder(StreamChunk).decode
 decode_stream_end = msgspec.msgpack.Decoder(StreamEnd).decode
-decode_clients = msgspec.msgpack.Decoder(int).decode
+decode_clients = msgspec.msgpack.Decoder[int | None](int | None).decode
 decode_stream_done = msgspec.msgpack.Decoder(StreamDone).decode

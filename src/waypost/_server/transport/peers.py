@@ -103,6 +103,8 @@ REPLACE_S: Final = 1.0
 
 This leaves time for one attempt to connect with the new secret.
 """
+DEPARTED_MAX: Final = 1_024
+"""The number of disconnected peers to remember. A node can have a new name after every start."""
 _REFUSALS_MAX: Final = 16
 """The number of recent reasons for rejecting a peer that are not logged again.
 
@@ -171,6 +173,8 @@ class Peers:
         self._links: dict[int, PeerLink] = {}
         self._inbound: dict[int, _Inbound] = {}
         self._last_contact_ns: dict[int, int] = {}
+        self.departed_ns: dict[str, int] = {}
+        """The time of the last frame on each peer's latest closed connection, by name."""
         self._wanted: dict[int, str] = {}
         self._unfinished_bytes = 0
         self._refused: deque[str] = deque(maxlen=_REFUSALS_MAX)
@@ -426,6 +430,10 @@ class Peers:
         self._replaced.discard(inbound)
         if self._inbound.get(nid) is inbound:
             del self._inbound[nid]
+            self.departed_ns.pop(inbound.hello.name, None)
+            self.departed_ns[inbound.hello.name] = self._last_contact_ns[nid]
+            if len(self.departed_ns) > DEPARTED_MAX:
+                del self.departed_ns[next(iter(self.departed_ns))]
             if not self._is_closing:
                 if nid not in self._wanted:
                     # The peer is not a known member, so close the outgoing connection too. The peer

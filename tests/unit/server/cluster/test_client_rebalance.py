@@ -1,6 +1,6 @@
 """Simulate how nodes exchange their client counts and rebalance clients."""
 
-from waypost._server.cluster.client_rebalance import QUIET_NS, ClientRebalance
+from waypost._server.cluster.client_rebalance import MOVES_PER_S_MAX, QUIET_NS, ClientRebalance
 
 S = 1_000_000_000
 QUIET_S = QUIET_NS // S
@@ -77,6 +77,17 @@ def test_surplus_moves_gradually() -> None:
     nodes.run(1)
 
     assert 100 < nodes.moved < 200
+
+
+def test_large_cluster_fills_a_new_node_at_a_limited_rate() -> None:
+    nodes = Nodes(new=0, **{f"n{number}": 5000 for number in range(20)})
+
+    nodes.run(QUIET_S + 5)
+    assert 0 < nodes.moved <= 5 * MOVES_PER_S_MAX
+    nodes.run(60)
+
+    assert max(nodes.clients.values()) - min(nodes.clients.values()) < 50
+    assert nodes.moved < 4800, "some clients moved twice"
 
 
 def test_node_without_reports_is_ignored() -> None:

@@ -15,9 +15,8 @@ async def test_members_and_learners_receive_each_report_once(tmp_path: Path) -> 
         nodes = {name: server.node for name, server in cluster.up.items()}
         await wait_until(
             lambda: all(
-                len(node.peers.builds()) == (4 if name in "abc" else 3)
-                and node.catalog.service("orders")
-                for name, node in nodes.items()
+                len(node.peers.builds()) == 4 and node.catalog.service("orders")
+                for node in nodes.values()
             ),
             "every node has its peers and the service",
         )

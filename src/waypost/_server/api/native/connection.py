@@ -59,6 +59,7 @@ class NativeConnection(FramedConnection):
         "_reader",
         "_registry",
         "_unfinished_bytes",
+        "addresses",
         "handler",
         "is_going_away",
     )
@@ -83,6 +84,8 @@ class NativeConnection(FramedConnection):
         self._opened_ns = self.last_contact_ns
         self._is_leaving = False
         self.is_going_away = False
+        self.addresses: tuple[str, ...] = ()
+        """The addresses of the nodes that the client has received."""
         self.handler = RequestHandler(self, node, features, agent_apis)
 
     # asyncio callbacks
@@ -302,6 +305,12 @@ class NativeConnection(FramedConnection):
             self.abort()
         elif silent_ns > SILENT_MS * 1_000_000 and self.handler.is_handshake_done:
             self.ping()
+
+    def send_addresses(self, addresses: tuple[str, ...]) -> None:
+        """Replace the client's list of nodes."""
+        if self.handler.is_handshake_done:
+            self.addresses = addresses
+            self.send(wire.NODES, 0, wire.encode(addresses))
 
     def going(self, *, is_stopping: bool, to: str = "") -> None:
         """Ask the client to reconnect to another node, preferably at the address ``to``.

@@ -504,6 +504,7 @@ class RequestHandler:
             )
         self.agent = hello.agent[:128]
         self.client = hello.client
+        self._connection.addresses = self._node.client_addresses
         welcome = wire.Welcome(
             min(hello.version, wire.PROTOCOL_VERSION),
             self._node.name,
@@ -511,7 +512,7 @@ class RequestHandler:
             self._node.revision,
             wire.PING_MS,
             wire.DEADLINE_MS,
-            self._node.native_addresses,
+            self._connection.addresses,
             self._node.leader,
             0 if self._principal is None else left_ms(self._node, self._principal.until_ms),
             self._reads.site_names,

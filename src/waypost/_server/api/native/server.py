@@ -28,6 +28,11 @@ _IDLE_CHECK_S: Final = 1.0
 The interval is much shorter than ``wire.DEADLINE_MS``, so a dead connection is closed soon after
 its deadline.
 """
+STABLE_CHECKS: Final = 10
+"""The number of idle checks for which the list of nodes must not change before clients get it.
+
+A node that restarts or lags briefly then causes no frame to every client.
+"""
 _GOING_S: Final = 0.2
 """How long shutdown waits for clients to finish their requests if no other node is reachable.
 
@@ -131,6 +136,8 @@ class NativeServer:
         number of new requests is reduced by the number of clients that were asked recently and are
         still connected.
         """
+        if not self._is_stopping:
+            self._to_notify = []  # The node is ready again, so its remaining clients can stay.
         leaving = sum(each in self._connections for sent in self._sent for each in sent)
         staying = [each for each in self._connections if not each.is_going_away]
         sent = staying[: max(0, len(places) - leaving)]
@@ -211,12 +218,15 @@ class NativeServer:
 
     async def _check_idle_connections(self) -> None:
         loop = asyncio.get_running_loop()
+        addresses, unchanged = self._node.client_addresses, 0
         while True:
             due = loop.time() + _IDLE_CHECK_S
             await asyncio.sleep(_IDLE_CHECK_S)
             # If clients are being moved to other nodes, notify the next batch now. Otherwise,
             # clients that fail to move would hold up the rest.
             self._send_going(LEAVING_MAX)
+            before, addresses = addresses, self._node.client_addresses
+            unchanged = unchanged + 1 if addresses == before and not self._node.is_cut_off else 0
             for connection in self.connections:
                 await pause(Priority.URGENT)
                 if loop.time() - due > _IDLE_CHECK_S / 2:
@@ -225,4 +235,6 @@ class NativeServer:
                     break
                 due = loop.time()
                 if connection in self._connections:
+                    if unchanged >= STABLE_CHECKS and connection.addresses != addresses:
+                        connection.send_addresses(addresses)
                     connection.check_idle()

@@ -128,7 +128,7 @@ class TtlChecks:
     def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:
         """Return True if an agent may be failing over with a timely renewal of this TTL check.
 
-        That is possible if a member fell silent shortly before the check's deadline.
+        That is possible if a node fell silent shortly before the check's deadline.
         """
         node, (service, instance_id, machine, _) = self._node, entry.key
         if is_agent_session(entry.state):
@@ -139,7 +139,7 @@ class TtlChecks:
         overdue_s = self._loop.time() - entry.renewed_s - entry.state.check.ttl_ms / 1000
         return any(
             overdue_s < (node.clock() - node.peers.last_contact_ns(name)) / 1e9 < AGENT_FAILOVER_S
-            for name in node.engine.status.members
+            for name in node.peers.serving
             if name != node.name
         )
 

@@ -98,6 +98,10 @@ class Liveness:
         """Start monitoring the other nodes for failures after this node has become the leader."""
         self._lost_nodes.begin(now_ns)
 
+    def others_serve(self, now_ns: int) -> None:
+        """End the wait after startup, because another node could take this node's clients."""
+        self._moved_ns = min(self._moved_ns, now_ns)
+
     def stop(self) -> None:
         """Stop logging the failures of proposed commands, which are expected during a shutdown."""
         self._is_stopping = True

@@ -1,0 +1,54 @@
+"""Track the learners, which hold clients although the log does not list them.
+
+A learner connects to the members, and each member introduces its learners to each other. All nodes
+are therefore connected to each other, and a feature needs no branch for a learner.
+
+A node offers a learner to its clients only while that learner is near and reports that it is ready.
+
+This module does no I/O and reads no clock.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from waypost._server.cluster.client_rebalance import REPORT_NS
+from waypost._server.transport.peer_frames import PeerHello
+
+NEAR_NS: Final = 20_000_000
+"""The longest round trip to a learner that is offered to clients.
+
+The zones of a region are a few milliseconds apart. A learner in another region serves the clients
+that are configured with its address.
+"""
+MISSING_NS: Final = 60_000_000_000
+"""How long a learner that has stopped reporting may still have clients.
+
+Its clients need a few seconds to move. The time must be limited, because nothing removes a learner
+that has crashed.
+"""
+
+
+class Learners:
+    """One node's knowledge of which learners may have clients, and which should get more."""
+
+    def __init__(self) -> None:
+        self._ready_ns: dict[str, int] = {}
+        """The time at which each learner last reported that it accepts clients, by name."""
+
+    def ready(self, name: str, now_ns: int) -> None:
+        """Record that a learner accepts clients."""
+        self._ready_ns = {n: ns for n, ns in self._ready_ns.items() if now_ns - ns < MISSING_NS}
+        self._ready_ns[name] = now_ns
+
+    def stopped(self, name: str) -> None:
+        """Record that a learner has moved its clients and stopped."""
+        self._ready_ns.pop(name, None)
+
+    def serving(self, now_ns: int) -> set[str]:
+        """Return the names of the learners that may have clients."""
+        return {name for name, ns in self._ready_ns.items() if now_ns - ns < MISSING_NS}
+
+    def offered(self, near: Iterable[PeerHello], now_ns: int) -> tuple[str, ...]:
+        """Return the addresses of those learners in ``near`` that accept clients."""
+        ready = {name for name, ns in self._ready_ns.items() if now_ns - ns < REPORT_NS}
+        return tuple(sorted(each.address for each in near if each.name in ready and each.address))
