@@ -1,5 +1,6 @@
 """Secured clients that each register and watch, for tests of their spread over the nodes."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -35,19 +36,28 @@ async def enforce(server: LocalServer) -> str:
 @asynccontextmanager
 async def fleet(server: LocalServer, token: str) -> AsyncIterator[None]:
     """Run clients that know only one node. On exit, fail if any provider has been removed."""
-    async with AsyncExitStack() as stack:
-        for number in range(CLIENTS):
-            opening = waypost.connect(connection_string_for(server, token), cache_dir=None)
-            client = await stack.enter_async_context(opening)
-            await client.register("orders", id=f"o-{number}", host="127.1.0.1", port=1, ttl=60)
-            watch = await stack.enter_async_context(client.watch("orders"))
-            await watch.ready()
+    address, stacks = (
+        connection_string_for(server, token),
+        [AsyncExitStack() for _ in range(CLIENTS)],
+    )
+
+    async def start(number: int) -> tuple[waypost.Registry, waypost.Watch]:
+        client = await stacks[number].enter_async_context(waypost.connect(address, cache_dir=None))
+        await client.register("orders", id=f"o-{number}", host="127.1.0.1", port=1, ttl=60)
+        watch = await stacks[number].enter_async_context(client.watch("orders"))
+        await watch.ready()
+        return client, watch
+
+    try:
+        (client, watch), *_ = await asyncio.gather(*map(start, range(CLIENTS)))
         yield
         await client.register("orders", id="last", host="127.1.0.1", port=1)
         async for change in watch:
             assert change.kind != "down", change
             if change.record.instance.id == "last":
                 break
+    finally:
+        await asyncio.gather(*(stack.aclose() for stack in stacks))
 
 
 async def wait_until_spread(servers: Iterable[LocalServer]) -> None:

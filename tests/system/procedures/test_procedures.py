@@ -25,6 +25,7 @@ OVERVIEWS = {
 ELSEWHERE = {
     "Configure a node": "tests/system/operations/test_deploy_files.py",
     "Damaged files": "tests/unit/server/cluster/test_damaged_files.py",
+    "Grow a cluster": "tests/system/cluster/test_learners.py",
     "Install Waypost": "tests/dist.py",
     "Know when a service is missing": "tests/unit/server/features/diagnostics/test_missing.py",
     "Loggers": "tests/unit/test_loggers.py",

@@ -149,7 +149,7 @@ def _address_text(text: str) -> str:
 @click.option(
     "--learner",
     is_flag=True,
-    help="With --join, replicate the log without becoming a voting member.",
+    help="With --join, serve clients without becoming a voting member.",
 )
 @click.option(
     "--engine",
