@@ -50,6 +50,8 @@ VERIFY_AFTER_S: Final = (0.2, 2.0)
 
 There are two attempts, because many programs register just before they start listening.
 """
+VERIFY_PAUSE_S: Final = 1.0
+"""How long to skip these attempts if the node has no room. It limits its tests per second."""
 ATTEMPTS_PER_LEASE: Final = 3
 """The minimum number of reconnection attempts within one session TTL.
 
@@ -104,6 +106,8 @@ class ClientSession:
         self._alone: Due | None = None
         self._changed = asyncio.Event()
         self._verifying: set[asyncio.Task[bool]] = set()
+        self._verify_from = 0.0
+        """The event loop's time until which the node has no room for address tests."""
         self._loop = asyncio.get_running_loop()
 
     # Operations on instances
@@ -246,6 +250,8 @@ class ClientSession:
         if connection and is_loopback(instance.host) and not is_loopback(connection.local_host):
             warn_about_loopback(instance.host, instance.port)
             return False
+        if self._loop.time() < self._verify_from:
+            return False
         body = wire.encode(wire.Verify(instance.service, instance.id))
         verified = wire.Verified(False, "not checked", "")
         for after_s in VERIFY_AFTER_S:
@@ -378,6 +384,7 @@ class ClientSession:
                 self._retry.later(error)
             return
         self._attaching = self._attach_denial = None
+        self._verify_from = 0.0 if attached.can_verify else self._loop.time() + VERIFY_PAUSE_S
         self._retry.succeeded()
         self._is_attached = self._requested_ms == self._lease_ms
         self.desired_state.attached(attached.revision, _by_key(attached.holds))

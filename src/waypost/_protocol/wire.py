@@ -458,6 +458,8 @@ class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The list is at least as recent as ``revision``.
     """
+    can_verify: bool = True
+    """False if the node would refuse a VERIFY request now, because it has started too many."""
 
 
 class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False):

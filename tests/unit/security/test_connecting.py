@@ -5,13 +5,17 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
+import pytest
+
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
+from waypost._client import session as client_session
 from waypost._client.connect import connect_options
 from waypost._client.core import ClientCore
 from waypost._client.registry import Registry
 from waypost._protocol.identities import ANYONE, Grants
+from waypost._server.features.checks import reachability
 from waypost.errors import Denied
 
 
@@ -82,3 +86,15 @@ async def test_denied_session_leaves_nothing_to_deregister(server: LocalServer) 
         session.leave(desired)
 
         await wait_until(lambda: registration.state == "left", "the registration has ended")
+
+
+async def test_client_skips_its_address_test_if_the_node_has_no_room(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reachability, "TESTS_PER_S_MAX", 0)
+    monkeypatch.setattr(client_session, "VERIFY_PAUSE_S", 3_600)
+    monkeypatch.setattr(client_session, "VERIFY_AFTER_S", (3_600,))  # An attempt would never end.
+    async with client_of(connection_string_for(server, await allow(server, "orders"))) as registry:
+        await registry.register("orders", port=80)
+
+        await asyncio.gather(*registry._session._verifying)

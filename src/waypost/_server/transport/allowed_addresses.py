@@ -26,6 +26,7 @@ from ipaddress import (
 from typing import Final, Literal
 
 from waypost._protocol.ip import Address, is_loopback, read_address
+from waypost._protocol.name_caches import name_cache
 from waypost.errors import Invalid
 
 Network = IPv4Network | IPv6Network
@@ -128,6 +129,7 @@ class AllowedAddresses:
         return "registrant" if self._own_host and self._networks else "never"
 
 
+@name_cache(65_536)
 def network_of(host: str) -> str:
     """Return the key used to group a client's connections: its IPv4 address or IPv6 /64 prefix."""
     found = read_address(host)

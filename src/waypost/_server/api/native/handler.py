@@ -165,7 +165,7 @@ class RequestHandler:
         self._across: ReadView
         """The data of all sites, filtered by the client's permissions."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self.session = ConnectionSession(connection, node, registry, self)
+        self.session = ConnectionSession(connection, node, features, self)
         self._watches = NativeWatches(connection, self.session, node, features)
         self._backup = Backup(registry)
         self._audit_chunks: Iterator[bytes] = iter(())
@@ -666,9 +666,8 @@ class RequestHandler:
         service = validate_service(verify.service)
         self._require(wire.VERIFY, "test the reachability of", service)
         instance = self._reads.record(service, verify.id).instance
-        reachability, usage = self._features.reachability, self._connection.client_info.usage
-        account = usage.account if usage and self._connection.client_info.principal else ""
-        reachability.require_room(account)  # Most requests of a starting fleet end here.
+        reachability, account = self._features.reachability, self.session.account
+        reachability.require_room(account)  # A refusal needs no task.
         test = partial(reachability.test, instance.host, instance.port)
         self._respond_later(frame_id, wire.VERIFIED, partial(test, self._client_address, account))
 

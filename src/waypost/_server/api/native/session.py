@@ -6,10 +6,10 @@ from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Command, Detach, Outcome, encode_part
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.catalog.permissions import session_of
+from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.principals import Principal, origin_of
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.replica import Owner
 from waypost.errors import Invalid, UnknownSession, WaypostError
 from waypost.model import Attachment, Record, validate_ttl
@@ -21,10 +21,10 @@ class ConnectionSession:
 
     __slots__ = (
         "_connection",
+        "_features",
         "_handler",
         "_keeps_lease",
         "_node",
-        "_registry",
         "attaching",
         "id",
         "name",
@@ -33,12 +33,12 @@ class ConnectionSession:
     )
 
     def __init__(
-        self, connection: FramedConnection, node: Node, registry: NodeRegistry, handler: Owner
+        self, connection: FramedConnection, node: Node, features: Features, handler: Owner
     ) -> None:
         """``handler`` sends the responses that are the same as those of an ordinary write."""
         self._connection = connection
         self._node = node
-        self._registry = registry
+        self._features = features
         self._handler = handler
         self._keeps_lease = False
         self.principal: Principal | None = None
@@ -87,6 +87,12 @@ class ConnectionSession:
         offer = partial(self._offer, command, _Attaching(self, command), frame_id)
         self._node.writes.gather(session, offer)
 
+    @property
+    def account(self) -> str:
+        """The account that the client's address tests count toward, or "" for none."""
+        usage = self.principal and self.principal.usage
+        return usage.account if usage else ""
+
     def id_of(self, session: str) -> str:
         """Convert a session name chosen by the client to the session's id in the catalog."""
         if self.principal is None or not session:
@@ -116,10 +122,10 @@ class ConnectionSession:
             # The client disconnected during the request, so start the session's grace period.
             if connection.transport is None:
                 self.disconnected()
-        holds = self._registry.holdings(attach.session)
-        connection.send(
-            wire.OUTCOMES, request_id, wire.encode(wire.Attached(revision, outcomes, holds))
-        )
+        holds = self._features.registry.holdings(attach.session)
+        can_verify = self._features.reachability.has_room(self.account)
+        attached = wire.Attached(revision, outcomes, holds, can_verify)
+        connection.send(wire.OUTCOMES, request_id, wire.encode(attached))
 
     def not_attached(self, request_id: int, error: WaypostError) -> None:
         """Report a failed ATTACH request to the client."""

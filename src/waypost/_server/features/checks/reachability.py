@@ -106,11 +106,15 @@ class Reachability:
         async with self._slots.hold(account), asyncio.timeout(DIAL_TIMEOUT_S):
             await self._dialer.dial(host, origin, lambda address: _connect(address, port))
 
-    def require_room(self, account: str) -> None:
-        """Raise ``NotDialled`` if an account has used up its tests for this second."""
+    def has_room(self, account: str) -> bool:
+        """Return True unless an account has used up its tests for this second."""
         if (now_s := time.monotonic()) >= self._second_ends_s:
             self._second_ends_s, self._this_second = now_s + 1, SharedLimit(TESTS_PER_S_MAX)
-        if not self._this_second.has_room(account):
+        return self._this_second.has_room(account)
+
+    def require_room(self, account: str) -> None:
+        """Raise ``NotDialled`` if ``has_room`` is false."""
+        if not self.has_room(account):
             raise NotDialled(
                 f"This node shares {TESTS_PER_S_MAX} address tests per second among its tenants, "
                 "and none is left for this one. Try again later.",
