@@ -132,7 +132,7 @@ class NativeHarness:
         self.node.tick()
         if check_idle:
             for connection in self.server.connections:
-                connection.check_idle()
+                connection.check_idle(self.node.clock())
         await self.idle()
 
     async def idle(self) -> None:

@@ -52,6 +52,22 @@ async def test_lanes_are_off_unless_enabled(server: LocalServer) -> None:
     assert (catalog.service_names(), catalog.lane_names()) == ([], ["staging/ratings~fix-42"])
 
 
+async def test_watcher_that_catches_up_learns_the_lanes(server: LocalServer) -> None:
+    await server.features.registry.write([Apply("git", namespaces=STAGING)])
+    peer = await connect(server)
+    peer.request(wire.WATCH, wire.Watch("staging/ratings", rule=True))
+    await peer.fence()
+    (connection,) = server.native.connections
+
+    connection.pause_writing()
+    await server.register("staging/ratings~a", "r-1")
+    await server.register("staging/ratings", "r-1")
+    connection.resume_writing()
+
+    assert [kind for kind, _, _ in await peer.fence()] == [wire.LANES, wire.CHANGES]
+    peer.close()
+
+
 async def test_watchers_of_a_service_learn_its_lanes(server: LocalServer) -> None:
     write = server.features.registry.write
     await write([Apply("git", namespaces=STAGING)])

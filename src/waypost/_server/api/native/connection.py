@@ -281,7 +281,7 @@ class NativeConnection(FramedConnection):
 
     # Liveness
 
-    def check_idle(self) -> None:
+    def check_idle(self, now_ns: int) -> None:
         """Ping an idle client, and abort the connection if the client has stopped responding.
 
         A connection with a session stays open until the session's lease expires.
@@ -295,11 +295,12 @@ class NativeConnection(FramedConnection):
                 self.client_info.count_as_unauthenticated()
             except Overloaded as error:
                 self.hang_up(error)
-            if self._node.clock() - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
+            if now_ns - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
                 self.abort()
                 return
-        self._extend_idle_deadline()
-        silent_ns = self._node.clock() - self.last_contact_ns
+        if not self._is_reading:
+            self._extend_idle_deadline()
+        silent_ns = now_ns - self.last_contact_ns
         if silent_ns > (SILENT_MS + wire.DEADLINE_MS) * 1_000_000 and not self.handler.session.id:
             log.info("Closing a connection that has been idle for %.1f s.", silent_ns / 1e9)
             self.abort()

@@ -14,7 +14,7 @@ from waypost._protocol import wire
 from waypost._protocol.frames import Frame, encode_frame
 from waypost._server.catalog.permissions import OperationDenied
 from waypost._server.registry.auth.connections import ClientInfo
-from waypost._server.registry.auth.unread import write_to_tls
+from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import (
     Denied,
@@ -223,13 +223,16 @@ class FramedConnection(asyncio.Protocol, ABC):
 
     def flush(self) -> None:
         """Write the buffered frames to the transport."""
-        frames, self._outbox = self._outbox, bytearray()
-        if frames and self.transport is not None and not self.transport.is_closing():
-            if self.is_tls:
-                write_to_tls(self.transport, frames)
+        # A fan-out calls this for every watcher. Python code is slow between system calls, so the
+        # usual case calls no other Python function.
+        frames, self._outbox, transport = self._outbox, bytearray(), self.transport
+        if frames and transport is not None and not transport.is_closing():
+            if len(frames) > WRITE_BUFFER_BYTES and self.is_tls:
+                write_to_tls(transport, frames)
             else:
-                self.transport.write(frames)
-            self._count_unread()
+                transport.write(frames)
+            if self.is_slow:
+                self._count_unread()
 
     def fault(self, frame_id: int, error: WaypostError) -> None:
         """Send an error for a request, or for the whole connection if ``frame_id`` is 0."""

@@ -198,6 +198,8 @@ class RequestHandler:
                 self._resolve(frame_id, wire.decode_resolve(body))
             elif kind == wire.PING:
                 self._connection.send(wire.PONG, frame_id)
+            elif kind == wire.PONG:
+                self._connection.echoed = frame_id or self._connection.echoed
             else:
                 self._request(kind, frame_id, body)
         except _UNREADABLE as error:
@@ -300,8 +302,6 @@ class RequestHandler:
         if kind not in _PER_SERVICE_REQUESTS:
             self._require(kind, _ADMIN_ACTIONS.get(kind, "send this request"))
         match kind:
-            case wire.PONG:
-                self._connection.echoed = frame_id or self._connection.echoed
             case wire.SEEN:
                 self._watches.seen(frame_id, wire.decode_number(body))
             case wire.HELLO:

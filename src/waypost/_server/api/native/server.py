@@ -19,7 +19,7 @@ from waypost._server.api.native.connection import NativeConnection
 from waypost._server.features.container import Features
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
-from waypost._server.runtime.scheduler import Priority
+from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport.port import NativePort
 
 _IDLE_CHECK_S: Final = 1.0
@@ -217,7 +217,7 @@ class NativeServer:
                     await self._all_left.wait()
 
     async def _check_idle_connections(self) -> None:
-        loop = asyncio.get_running_loop()
+        loop, has_time = asyncio.get_running_loop(), scheduler().has_time
         addresses, unchanged = self._node.client_addresses, 0
         while True:
             due = loop.time() + _IDLE_CHECK_S
@@ -227,14 +227,17 @@ class NativeServer:
             self._send_going(LEAVING_MAX)
             before, addresses = addresses, self._node.client_addresses
             unchanged = unchanged + 1 if addresses == before and not self._node.is_cut_off else 0
-            for connection in self.connections:
+            unchecked = self.connections
+            while unchecked:
                 await pause(Priority.URGENT)
+                now_ns = self._node.clock()
                 if loop.time() - due > _IDLE_CHECK_S / 2:
                     # The event loop was blocked, so frames from active clients may still be unread.
                     # End this check to avoid mistaking those clients for idle ones.
                     break
                 due = loop.time()
-                if connection in self._connections:
-                    if unchanged >= STABLE_CHECKS and connection.addresses != addresses:
-                        connection.send_addresses(addresses)
-                    connection.check_idle()
+                while unchecked and has_time():
+                    if (connection := unchecked.pop()) in self._connections:
+                        if unchanged >= STABLE_CHECKS and connection.addresses != addresses:
+                            connection.send_addresses(addresses)
+                        connection.check_idle(now_ns)

@@ -157,7 +157,8 @@ class NativeWatch:
         if not batch.changes:
             self.send_bookmark(batch.revision)
             return
-        self._send_rule(batch.revision)
+        if batch.rerouted or self._rule is msgspec.UNSET:
+            self._send_rule(batch.revision)
         body = batch.encoded.get("native")
         if body is None:
             body = wire.encode((batch.revision, batch.changes))

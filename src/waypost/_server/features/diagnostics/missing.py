@@ -132,8 +132,10 @@ class MissingServices:
             since_s = self._watched_s[name] = before.get(name, now_s)
             accounts = set[str]()
             for consumer in list(watches.get(name, ())) if now_s - since_s >= WANTED_S else ():
+                if consumer.account in accounts:
+                    continue
                 # A consumer that is also a provider is named after its service, and its lane.
-                if consumer.account not in accounts and not is_lane(consumer.name()):
+                if not is_lane(consumer.name()):
                     accounts.add(consumer.account)
                     calls.append((name, consumer.account))
                 yield

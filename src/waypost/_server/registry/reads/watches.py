@@ -27,6 +27,7 @@ import asyncio
 from bisect import bisect
 from collections import ChainMap
 from collections.abc import Awaitable, Callable, Collection
+from functools import cached_property
 from itertools import accumulate
 from typing import Any, Final, Protocol
 
@@ -51,8 +52,6 @@ This is about 1,000 changes, which the slowest API decodes and encodes in about 
 class ChangeBatch:
     """The changes that one or more consecutive log entries made to the watched services."""
 
-    __slots__ = ("_without_lanes", "changes", "encoded", "rerouted", "revision")
-
     def __init__(
         self, revision: int, changes: list[Change], rerouted: Collection[ServiceName] = ()
     ) -> None:
@@ -60,7 +59,7 @@ class ChangeBatch:
         self.changes = changes
         """The changes to instances. The list is empty if only routing rules changed."""
         self.rerouted = rerouted
-        """The services whose routing rules changed. The catalog has their current rules."""
+        """The services whose rules or lanes may have changed. The catalog has the current ones."""
         self.encoded: dict[str, Any] = {}
         self._without_lanes: ChangeBatch | bool = False
         """False until it is needed, and True if the batch has no lanes."""
@@ -82,8 +81,9 @@ class ChangeBatch:
         ]
         return ChangeBatch(self.revision, changes, self.rerouted)
 
+    @cached_property
     def anonymous(self) -> "ChangeBatch":
-        """Return a copy of the batch in which the author (``by``) of each change is removed."""
+        """A copy of the batch in which the author (``by``) of each change is removed."""
         changes = [replace(c, by="") if c.by else c for c in self.changes]
         return ChangeBatch(self.revision, changes, self.rerouted)
 
@@ -140,6 +140,7 @@ class Watcher:
     __slots__ = (
         "awaited",
         "confirms",
+        "is_active",
         "is_lagging",
         "only",
         "reader",
@@ -173,6 +174,17 @@ class Watcher:
         self.seen = 0
         """The highest confirmed revision. The client has usually applied later ones too."""
         self.is_lagging = False
+        self.is_active = False
+        """True for the watch of a client until it ends, and False for an internal watch."""
+
+    def deliver(self, batch: ChangeBatch) -> None:
+        """Send the part of a batch that the watcher may see."""
+        self.sent = batch.revision
+        if not self.sees_by:
+            batch = batch.anonymous
+        if self.service == ALL and self.is_active:
+            batch = batch.without_lanes(self.only)
+        self.reader.send_changes(batch)
 
     def request_confirmation(self) -> None:
         """Ask the client to confirm the last revision that was sent, unless it has been asked."""
@@ -245,7 +257,7 @@ class Watches:
         Set ``may_be_ahead`` if ``since`` may come from another node of the same cluster.
         """
         watcher = Watcher(service, reader, confirms=confirms, sees_by=sees_by)
-        watcher.only, watcher.send_request = only, send_request
+        watcher.only, watcher.send_request, watcher.is_active = only, send_request, not is_internal
         (self._internal if is_internal else self._by_service).setdefault(service, {})[watcher] = (
             None
         )
@@ -282,16 +294,13 @@ class Watches:
     def _resume_all(self, watchers: list[Watcher]) -> Steps[None]:
         for watcher in watchers:
             yield
-            if self._is_active(watcher) and watcher.is_lagging and not watcher.reader.is_slow:
+            if watcher.is_active and watcher.is_lagging and not watcher.reader.is_slow:
                 self._resume(watcher)
-
-    def _is_active(self, watcher: Watcher) -> bool:
-        return watcher in self._by_service.get(watcher.service, ())
 
     def end(self, watcher: Watcher) -> None:
         """Stop a watch. Calling this again has no effect."""
-        by_service = self._by_service if self._is_active(watcher) else self._internal
-        watchers = by_service.get(watcher.service)
+        by_service = self._by_service if watcher.is_active else self._internal
+        watchers, watcher.is_active = by_service.get(watcher.service), False
         if watchers is not None:
             watchers.pop(watcher, None)
             if not watchers:
@@ -318,7 +327,7 @@ class Watches:
         }
         for service, batch in batches.items():
             for watcher in list(internal.get(service, ())):
-                self._send(watcher, batch, batch.anonymous(), batch.revision)
+                self._send(watcher, batch, batch.revision)
         for service, batch in batches.items():
             if service in self._next_round:
                 self._next_round[service].append(batch)
@@ -334,24 +343,21 @@ class Watches:
                 changes = [change for each in batches for change in each.changes]
                 rerouted = {name for each in batches for name in each.rerouted}
                 batch = ChangeBatch(batches[-1].revision, changes, rerouted)
-                anonymous = batch.anonymous()
+                first = batches[0].revision
                 for watcher in list(self._by_service.get(service, ())):
                     yield
-                    if self._is_active(watcher):
-                        self._send(watcher, batch, anonymous, batches[0].revision)
+                    if watcher.is_active:
+                        self._send(watcher, batch, first)
         finally:
             del self._next_round[service]
 
-    def _send(
-        self, watcher: Watcher, batch: ChangeBatch, anonymous: ChangeBatch, first: int
-    ) -> None:
+    def _send(self, watcher: Watcher, batch: ChangeBatch, first: int) -> None:
         """Send a batch that covers the revisions from ``first`` to ``batch.revision``."""
         if watcher.is_lagging or watcher.reader.is_slow:
             watcher.is_lagging = True
             return
         if watcher.sent < first:
-            watcher.sent = batch.revision
-            self._deliver(watcher, batch if watcher.sees_by else anonymous)
+            watcher.deliver(batch)
         elif watcher.sent < batch.revision:  # The watcher already has a part of the batch.
             self._bring_up(watcher)
         if self._barriers:
@@ -363,11 +369,6 @@ class Watches:
             self.confirmed(watcher, watcher.sent)
         elif watcher.requested < watcher.awaited:
             watcher.request_confirmation()
-
-    def _deliver(self, watcher: Watcher, batch: ChangeBatch) -> None:
-        if watcher.service == ALL and self._is_active(watcher):
-            batch = batch.without_lanes(watcher.only)
-        watcher.reader.send_changes(batch)
 
     def catch_up(self, watcher: Watcher) -> None:
         """Send a lagging watcher the changes that it missed while its buffer was full."""
@@ -392,7 +393,7 @@ class Watches:
         for service in list(self._by_service):
             for watcher in list(self._by_service.get(service, ())):
                 yield
-                if self._is_active(watcher) and service not in self._next_round:
+                if watcher.is_active and service not in self._next_round:
                     self._send_bookmark(watcher)
 
     def _send_bookmark(self, watcher: Watcher) -> None:
@@ -448,7 +449,7 @@ class Watches:
         """Ask the watchers that have been sent the revision. The others are asked on delivery."""
         for watcher in list(barrier.waiting):
             yield
-            if self._is_active(watcher) and watcher.requested < barrier.revision <= watcher.sent:
+            if watcher.is_active and watcher.requested < barrier.revision <= watcher.sent:
                 watcher.request_confirmation()
 
     def _bring_up(self, watcher: Watcher) -> None:
@@ -465,12 +466,12 @@ class Watches:
         if len(latest) > 64 and len(latest) > self._size(service):
             self._send_snapshot(watcher)
             return
-        watcher.sent = until
-        batch = ChangeBatch(until, latest, _among(rerouted, service))
-        if latest or batch.rerouted:
-            self._deliver(watcher, batch if watcher.sees_by else batch.anonymous())
+        if latest or _among(rerouted, service):
+            # The history omits changes of lanes and some changes of rules, so assume one.
+            watcher.deliver(ChangeBatch(until, latest, rerouted if service == ALL else (service,)))
         else:
-            watcher.reader.send_bookmark(watcher.sent)
+            watcher.sent = until
+            watcher.reader.send_bookmark(until)
         if watcher.sent < self._catalog.revision:
             watcher.is_lagging = True
             self._run(self._resume_all([watcher]))
@@ -481,7 +482,7 @@ class Watches:
         sizes = list(accumulate(block.size for block in blocks))
         if not sizes or sizes[-1] <= _REPLAYED_BYTES:
             return self._catalog.revision
-        is_internal = not self._is_active(watcher)  # An internal watcher must never lag.
+        is_internal = not watcher.is_active  # An internal watcher must never lag.
         if is_internal or sum(block.count for block in blocks) > self._size(watcher.service):
             return None
         return blocks[bisect(sizes, _REPLAYED_BYTES)].revision
@@ -492,7 +493,7 @@ class Watches:
         if only := watcher.only if watcher.service == ALL else [watcher.service]:
             by_name = {name: by_name[name] for name in only if name in by_name}
         records = Records(list(by_name), [each.rows for each in by_name.values()])
-        if not only and self._catalog.services.lanes and self._is_active(watcher):
+        if not only and self._catalog.services.lanes and watcher.is_active:
             records = records.only(lambda name: not is_lane(name))
         watcher.reader.send_snapshot(watcher.sent, records)
 

@@ -305,7 +305,7 @@ async def test_idle_check_does_not_wait_behind_bulk_work(
         else:
             defer(self, callback, priority, account)
 
-    def check_idle(connection: NativeConnection) -> None:
+    def check_idle(connection: NativeConnection, _: int) -> None:
         work(TIME_SLICE_S)
         checked.add(connection)
 
