@@ -4,6 +4,7 @@ The tests count function calls instead of time, so the results are the same on e
 """
 
 import asyncio
+import gc
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -29,12 +30,14 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 @contextmanager
-def without_earlier_timers(loop: Any) -> Iterator[None]:
-    """Postpone the loop's timers, whose periodic work would count toward a slow request."""
+def without_periodic_work(loop: Any) -> Iterator[None]:
+    """Postpone the earlier timers and the garbage collector, whose calls would be counted too."""
     timers, loop._scheduled = loop._scheduled, []
+    gc.disable()
     try:
         yield
     finally:
+        gc.enable()
         loop._scheduled = sorted(timers + loop._scheduled)
 
 
@@ -49,7 +52,7 @@ async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
 
     loop: Any = asyncio.get_running_loop()
     await asyncio.sleep(0)  # The timers that are due run before the request.
-    with without_earlier_timers(loop):
+    with without_periodic_work(loop):
         while loop._ready:
             await asyncio.sleep(0)
         sys.setprofile(called)
@@ -66,17 +69,22 @@ async def costs(
     """Return each request's lowest cost, because some rounds build indexes."""
     async with running_server(dns_port=0) as server:
         await server.registry.write(list(contents(count)))
-        clients = ApiClients(server.native_address, server.http_address, server.addresses["dns"])
-        await asyncio.to_thread(clients.__enter__)
+        addresses = server.native_address, server.http_address, server.addresses["dns"]
         found: dict[str, list[tuple[int, int]]] = {}
         for _ in range(rounds):
+            # In a slow round, the node closes the native connection, which does not respond.
+            clients = await asyncio.to_thread(ApiClients(*addresses).__enter__)
             for name, operation in operations(clients):
                 found.setdefault(name, []).append(await calls_of(operation))
-        clients.__exit__()
+            clients.__exit__()
         return {name: min(each) for name, each in found.items()}
 
 
-async def test_small_request_costs_the_same_in_a_large_registry() -> None:
+async def test_small_request_costs_the_same_in_a_large_registry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(scheduler, "TIME_SLICE_S", 600)  # Each further slice costs 100 calls.
+
     few, many = [await costs(count, ApiClients.short, 4) for count in (FEW, MANY)]
 
     assert {
