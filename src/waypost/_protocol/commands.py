@@ -814,6 +814,7 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
 
+_WITH_PARTS: Final = frozenset((RegisterChecked, Apply, PutCheck))
 _batch_decoder = msgspec.msgpack.Decoder(LogBatch)
 _part_decoder = msgspec.msgpack.Decoder(list[Command])
 _encoder = msgspec.msgpack.Encoder()
@@ -849,11 +850,11 @@ def decode_part(part: bytes) -> list[Command]:
 
 def cost_of(command: Command) -> int:
     """Return how much a command counts toward ``COMMANDS_PER_WRITE_MAX``."""
+    if type(command) not in _WITH_PARTS:
+        return 1
     if type(command) is RegisterChecked:
         return 1 + len(command.checks)
-    if type(command) is Apply:
-        return 1 + command.count
-    return 2 if type(command) is PutCheck else 1
+    return 1 + (command.count if type(command) is Apply else 1)
 
 
 def decode_batch(payload: bytes | memoryview) -> LogBatch:

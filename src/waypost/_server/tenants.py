@@ -218,8 +218,11 @@ class FairQueue(Generic[_T]):
 
     def push(self, account: str, item: _T) -> None:
         """Queue an item behind the others of its account, unless it is already among them."""
-        accounts = self._tenants.setdefault(tenant_of(account), OrderedDict())
-        accounts.setdefault(account, OrderedDict())[item] = None
+        tenant = tenant_of(account)
+        try:
+            self._tenants[tenant][account][item] = None
+        except KeyError:
+            self._tenants.setdefault(tenant, OrderedDict())[account] = OrderedDict({item: None})
 
     def pop(self, limit: SharedLimit | None = None) -> _T | None:
         """Remove and return the next item, or None if there is none.
@@ -255,8 +258,11 @@ class FairQueue(Generic[_T]):
                 account, items = next(iter(accounts.items()))
                 accounts.move_to_end(account)
                 for _ in range(len(items)):
-                    self.remove(account, item := next(iter(items)))
-                    yield item
+                    if len(items) > 1:
+                        yield items.popitem(last=False)[0]
+                    else:
+                        self.remove(account, item := next(iter(items)))
+                        yield item
 
     def remove(self, account: str, item: _T) -> None:
         """Remove an item that is in the queue."""

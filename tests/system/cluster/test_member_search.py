@@ -16,7 +16,7 @@ from waypost._server.cluster.second_registry import send_claim
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.principals import OperatorPrincipal
-from waypost._server.registry.operations.services import write_for
+from waypost._server.registry.operations.writer import write_for
 from waypost._server.transport.peer_frames import Claim
 from waypost.errors import Invalid
 from waypost.model import Instance

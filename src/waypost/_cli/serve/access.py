@@ -26,7 +26,7 @@ from waypost._server.pki.cluster_secret import generate_invite
 from waypost._server.pki.node_keys import secret_path
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import write_for
+from waypost._server.registry.operations.writer import write_for
 from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
 from waypost.errors import WaypostError
 

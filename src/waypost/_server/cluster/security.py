@@ -20,7 +20,7 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, Principal
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import write_for
+from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.peer_frames import Admitted, Invited, encode
 from waypost._server.transport.peers import Peers

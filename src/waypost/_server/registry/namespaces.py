@@ -42,7 +42,7 @@ NO_NAMESPACE: Final = Namespace()
 
 def full_name(name: str, namespace: Namespace) -> str:
     """Return the full form of a client's name for a service, in the client's letter case."""
-    if not namespace or not name.strip(" "):
+    if not namespace.name or not name.strip(" "):
         return name
     if namespace_of(name).lower() in namespace.sites:
         name = dotted_name(name)  # The canonical form of "orders.west" is "west/orders".

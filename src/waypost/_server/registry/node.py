@@ -197,7 +197,7 @@ class Node:
 
     # The write path
 
-    def admit(self, kind: Kind) -> None:
+    def admit(self, kind: Kind, requests: int = 1) -> None:
         """Raise an error if the node is stopping, has failed, or is too busy for the request."""
         if self.is_stopping:
             raise Unavailable(
@@ -211,7 +211,7 @@ class Node:
         if self.restore.is_pending:
             raise Unavailable(f"{PENDING} Try again in a moment.")
         commands, size = self.writes.waiting()
-        self.admission.admit(kind, commands, size)
+        self.admission.admit(kind, commands, size, requests)
 
     def _send_frame(self, nid: int, kind: int, body: bytes) -> bool:
         return self.peers.send_frame(nid, kind, body)

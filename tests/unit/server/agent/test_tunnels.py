@@ -93,7 +93,7 @@ async def test_write_that_crosses_the_close_of_its_tunnel_is_repeated(
     async with running(server.native_address) as agent:
         await agent.put("kv/a", 1)
         (connection,) = server.listener(HttpListener).server.connections.open
-        connection._idle_since_s -= 3_600
+        connection.active_at_s -= 3_600
 
         # The node closes the tunnel just before it would have read the request.
         monkeypatch.setattr(connection, "_parse", lambda _: getattr(connection, why)())

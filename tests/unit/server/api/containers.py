@@ -24,8 +24,8 @@ BOUNDED = {
     "History.latest",
     "InstanceIndex._hints",
     "NativeServer._sent",
-    "RepeatedRequests._heads",
-    "RepeatedRequests.get",
+    "RepeatedRequests._by_headers",
+    "RepeatedRequests._by_request",
     "SoloCore._log",
 }
 """Tables whose size limit is reached within minutes at one round per second, and their contents."""

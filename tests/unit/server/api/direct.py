@@ -11,6 +11,7 @@ from waypost._server.api.http_server.request import HttpClient, Request, Request
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.listeners import HttpListener
 from waypost._server.runtime import scheduler
+from waypost.errors import WaypostError
 
 
 def mounted_api(server: LocalServer, segment: str) -> Any:
@@ -52,9 +53,12 @@ class DirectClient:
     ) -> tuple[int, bytes]:
         """Return the status and the body of the response."""
         head = RequestHead(method, path, path.encode(), query.encode(), headers or {})
-        request = Request(Mock(), HttpClient(address=host, info=Mock()), head)
+        request = Request.of(Mock(), HttpClient(address=host, info=Mock()), head)
         request.body = body
-        response = await self.api.respond(request)
+        try:
+            response = await self.api.start(request, *self.api.find(request))
+        except WaypostError as error:
+            response = self.api.error_response(error)
         if isinstance(response, ChunkedResponse):
             return response.status_code, b"".join(response.parts)
         assert isinstance(response, BufferedResponse)

@@ -17,7 +17,7 @@ from waypost._server.config import ServerConfig
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.principals import OperatorPrincipal
-from waypost._server.registry.operations.services import write_for
+from waypost._server.registry.operations.writer import write_for
 from waypost.errors import CorruptData
 
 LINES = b'{"time":"2026-01-01T00:00:00.000Z","revision":1}\n' * 2

@@ -5,10 +5,16 @@ import asyncio
 import pytest
 
 from tests.support.virtual_time import on_virtual_time
+from waypost._protocol.wire import Outcomes
 from waypost._server.registry.writes import pending
 from waypost.errors import TimedOut
 
 pytestmark = on_virtual_time
+
+
+def expect(writes: pending.AwaitedWrites) -> tuple[int, asyncio.Future[Outcomes]]:
+    future = asyncio.Future[Outcomes]()
+    return writes.expect([(future, 1)]), future
 
 
 async def test_each_write_times_out_at_its_own_deadline(
@@ -16,11 +22,11 @@ async def test_each_write_times_out_at_its_own_deadline(
 ) -> None:
     writes = pending.AwaitedWrites()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.01)
-    request_id, completed = writes.expect()
+    request_id, completed = expect(writes)
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.05)
-    late_id, late = writes.expect()
+    late_id, late = expect(writes)
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 600)
-    _, not_due = writes.expect()
+    _, not_due = expect(writes)
     writes.completed(request_id, 7, [1])
 
     with pytest.raises(TimedOut, match="may still be"):
@@ -35,7 +41,7 @@ async def test_extension_postpones_the_timeout(
 ) -> None:
     writes = pending.AwaitedWrites()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.01)
-    request_id, extended = writes.expect()
+    request_id, extended = expect(writes)
     writes.extend(600)
     await asyncio.sleep(0.02)
 

@@ -126,9 +126,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         query.check_enterprise()
         rest = parameters.get("rest", "")
         state = self._state_for(route, query.datacenter.lower()) if self.state.sites else self.state
-        return route.handler(
-            Call(self._features, state, rest, query, request.client.address, request)
-        )
+        return route.handler(Call.of(self._features, state, rest, query, request))
 
     def _state_for(self, route: Route[Handler], datacenter: str) -> ConsulState:
         """Return the ``ConsulState`` for the requested datacenter.
@@ -148,7 +146,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         self.state.sites[datacenter].reads.require_fresh()
         return self.state.sites[datacenter]
 
-    def other_method(self, method: str, allowed: Iterable[str]) -> Response:
+    async def other_method(self, method: str, allowed: Iterable[str]) -> Response:
         """List the allowed methods in response to OPTIONS, and reject any other method."""
         allow = ",".join(("OPTIONS", *allowed))
         if method == "OPTIONS":

@@ -34,6 +34,7 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.namespaces import Namespace, is_listed
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.restores import RECENT
@@ -77,47 +78,39 @@ _T = TypeVar("_T")
 encode_json: Final = msgspec.json.Encoder().encode
 
 
-class Call:
+class Call(msgspec.Struct):
     """A Consul API request, with the helper methods that its handler needs."""
 
-    __slots__ = (
-        "_age_ms",
-        "client_address",
-        "features",
-        "query",
-        "reads",
-        "registry",
-        "request",
-        "rest",
-        "state",
-    )
+    features: Features
+    registry: NodeRegistry
+    state: ConsulState
+    reads: ReadView
+    rest: str
+    """The percent-decoded part of the path that matched the route's ``{rest}`` parameter."""
+    query: ConsulQuery
+    request: Request
+    namespace: Namespace
+    """The client's default namespace."""
+    client_address: str
+    """The client's IP address."""
+    agent: ForwardingAgent | None
+    """The agent that forwarded the request, or None if the client connected directly."""
+    is_local: bool
+    """True if the client is on this machine, whichever of its addresses the client used."""
+    _age_ms: int = 0
+    """The age, in milliseconds, of the response data that was replicated from other sites."""
 
-    def __init__(
-        self,
-        features: Features,
-        state: ConsulState,
-        rest: str,
-        query: ConsulQuery,
-        client_address: str,
-        request: Request,
-    ) -> None:
-        self.state = state
-        self.features = features
-        self.registry = features.registry
-        self.reads = state.reads
-        self.rest = rest
-        """The percent-decoded part of the path that matched the route's ``{rest}`` parameter."""
-        self.query = query
-        self.client_address = client_address
-        """The client's IP address."""
-        self.request = request
-        self._age_ms = 0
-        """The age, in milliseconds, of the response data that was replicated from other sites."""
-
-    @property
-    def namespace(self) -> Namespace:
-        """The client's default namespace."""
-        return self.request.namespace
+    @staticmethod
+    def of(
+        features: Features, state: ConsulState, rest: str, query: ConsulQuery, request: Request
+    ) -> "Call":
+        client = request.client
+        address = client.address
+        is_local = address == client.own_host or not address or is_loopback(address)
+        return Call(
+            features, features.registry, state, state.reads, rest, query, request,
+            request.namespace, address, client.agent, is_local,
+        )  # fmt: skip
 
     def lists(self, service: ServiceName) -> bool:
         """Return True if the client's lists of all services include a service."""
@@ -133,20 +126,9 @@ class Call:
         return self.features.checks.scripts_on if sender and is_loopback(sender) else ""
 
     @property
-    def agent(self) -> ForwardingAgent | None:
-        """The agent that forwarded the request, or None if the client connected directly."""
-        return self.request.client.agent
-
-    @property
     def is_remote(self) -> bool:
         """True if the client is on another machine, and connected without an agent."""
         return self.agent is None and not self.is_local
-
-    @property
-    def is_local(self) -> bool:
-        """True if the client is on this machine, whichever of its addresses the client used."""
-        address = self.client_address
-        return not address or is_loopback(address) or address == self.request.client.own_host
 
     @property
     def sender(self) -> str:
@@ -259,18 +241,25 @@ class Call:
         """Wait until this node has applied every write acknowledged by any node."""
         await self.reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
 
-    async def write(self, commands: list[Command], *, may_be_gone: bool = False) -> Revision:
+    async def write(
+        self,
+        commands: list[Command],
+        *,
+        may_be_gone: bool = False,
+        validated: Command | None = None,
+    ) -> Revision:
         """Commit the commands as one log entry, and wait until this node has applied it.
 
         Raise the error of the first command that failed. If ``may_be_gone`` is true, ignore errors
-        about services, instances, checks and nodes that no longer exist.
+        about services, instances, checks and nodes that no longer exist. ``validated`` is a
+        command whose fields are known to be valid.
         """
         if not commands:
             return self.reads.revision
         for command in commands:
-            if isinstance(command, CheckCommand):
+            if command is not validated and isinstance(command, CheckCommand):
                 validate_check_command(command, self.scripts_on)
-        done = await self.registry.write(commands)
+        done = await self.registry.submit(commands, validated)
         for outcome in done.outcomes:
             if type(outcome) is not int:
                 with contextlib.suppress(*(_GONE if may_be_gone else ())):

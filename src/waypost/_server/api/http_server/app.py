@@ -5,8 +5,6 @@ base class implements the request checks and routing that all APIs share.
 """
 
 import asyncio
-import logging
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Generic, Protocol, Self, TypeVar
@@ -14,15 +12,13 @@ from typing import Final, Generic, Protocol, Self, TypeVar
 import msgspec
 
 from waypost._server.api.http_server.errors import WrongMethod, error_response
-from waypost._server.api.http_server.request import ClientGone, Request
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import check_head, check_origin
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.api.http_server.router import AnyRoute, PathRoutes, Router
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively, joined
 from waypost.errors import WaypostError
-
-log = logging.getLogger("waypost.api.http")
 
 BUFFERED_BYTES_MAX: Final = 1 << 20
 """The size of the largest body that is written at once. Encrypting it takes about one slice."""
@@ -139,35 +135,26 @@ class HttpApi(ABC, Generic[_Route]):
         """Complete all long-polling requests before shutdown, and stop new ones from blocking."""
         return
 
-    async def respond(self, request: Request) -> Response:
-        """Find the route for a request and call its handler, converting errors to responses.
+    def find(self, request: Request) -> tuple[PathRoutes[_Route], dict[str, str]]:
+        """Check a request's head, and return the routes and the parameters of its path."""
+        check_head(request.head)
+        found = self.router.find(path := self.path_of(request))
+        if found is None:
+            raise self.unknown_route(path)
+        return found
 
-        Raise ``ClientGone`` if the client disconnects first.
-        """
-        started_s, resource = request.awaited_since or time.perf_counter(), None
-        try:
-            check_head(request.head)
-            found = self.router.find(path := self.path_of(request))
-            if found is None:
-                raise self.unknown_route(path)
-            resource, parameters = found
-            if request.awaited is not None:
-                request.awaited.result()  # Re-raise the future's error, if any.
-            route = resource.methods.get(request.method)
-            if route is None:
-                response = self.other_method(request.method, resource.methods)
-            else:
-                if request.method not in _SAFE_METHODS and self.preflight is None:
-                    check_origin(request.headers)
-                response = await self.call(route, request, parameters)
-        except ClientGone:
-            raise
-        except Exception as error:
-            if not isinstance(error, WaypostError):
-                log.error("A request failed with an unexpected error.", exc_info=error)
-            response = self.error_response(error)
-        self.observe(resource, request.method, response.status_code, started_s)
-        return response
+    def start(
+        self, request: Request, resource: PathRoutes[_Route], parameters: dict[str, str]
+    ) -> Awaitable[Response]:
+        """Call the handler of the request's method. The result may raise ``ClientGone``."""
+        if request.awaited is not None:
+            request.awaited.result()  # Re-raise the future's error, if any.
+        route = resource.methods.get(request.method)
+        if route is None:
+            return self.other_method(request.method, resource.methods)
+        if request.method not in _SAFE_METHODS and self.preflight is None:
+            check_origin(request.headers)
+        return self.call(route, request, parameters)
 
     # Hooks for subclasses
 
@@ -205,7 +192,7 @@ class HttpApi(ABC, Generic[_Route]):
         response: Awaitable[Response] = route.handler(request, **parameters)
         return response
 
-    def other_method(self, method: str, allowed: Iterable[str]) -> Response:
+    async def other_method(self, method: str, allowed: Iterable[str]) -> Response:
         """Handle a request whose method is not allowed for its path."""
         raise WrongMethod(method, allowed)
 

@@ -15,15 +15,14 @@ sent. While it waits for its client at any other time, it is *idle*, and may be 
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import Hashable
 from functools import partial
+from time import monotonic, perf_counter
 from typing import Final, cast
 
 from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.open_connections import FULL, HttpConnections
-from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
 from waypost._server.api.http_server.request import (
     HEADER_BYTES,
     ClientGone,
@@ -122,17 +121,15 @@ class HttpConnection(asyncio.Protocol):
         self._operator, self._agent = operator, agent
         self._client: HttpClient
         self._network = ""
+        self._waiting_account = ""
+        """The account in whose turn the connection was last deferred."""
         self._head_timer: asyncio.TimerHandle | None = None
         self._held_bytes = 0
         self._outbox = b""
         self._unread = b""
         """The body that the client has not read. The reference keeps its ``id`` unique."""
         self._chunk = b""
-        """The most recently received chunk, if the chunk is short and starts a new request.
-
-        These bytes are the key under which the parsed request is stored in the ``RepeatedRequests``
-        cache.
-        """
+        """The chunk that is being parsed, if it starts a request. See ``RepeatedRequests``."""
         self._reading: Request | None = None
         """The request whose body is still being received."""
         self._requests: deque[Request] = deque()
@@ -141,7 +138,8 @@ class HttpConnection(asyncio.Protocol):
         """True if the connection is closing and further input is discarded."""
         self._linger_bytes_left = LINGER_BYTES
         self._drained: asyncio.Future[None] | None = None
-        self._idle_since_s = self._loop.time()
+        self.active_at_s = 0.0
+        self._changed = connections.changed
         self._timer: asyncio.TimerHandle | None = None
 
     # Lifecycle
@@ -190,12 +188,7 @@ class HttpConnection(asyncio.Protocol):
         elif self._transport is not None:
             self._transport.close()
 
-    def _unlist(self) -> None:
-        self._connections.open.discard(self)
-        self._connections.idle.discard(self)
-
     def _release(self) -> None:
-        self._unlist()
         self._client.info.leave()
         if self._timer is not None:
             self._timer.cancel()
@@ -208,6 +201,7 @@ class HttpConnection(asyncio.Protocol):
         self._client.info.refuse = None
         self._reading = None
         self._parser.close()
+        self._connections.remove(self)
 
     @property
     def is_stopping(self) -> bool:
@@ -226,7 +220,7 @@ class HttpConnection(asyncio.Protocol):
 
     def evict(self) -> None:
         """Close an idle connection, and free its file without waiting for the client."""
-        self._unlist()
+        self._connections.remove(self)
         if self._agent is not None and not self._requests:
             self.close()  # An agent closes its side at once.
             return
@@ -236,14 +230,24 @@ class HttpConnection(asyncio.Protocol):
         self.abort()
 
     def note_activity(self) -> None:
-        """Make the connection the newest idle one, unless it counts or its request is running."""
-        connections, requests = self._connections, self._requests
+        """Make the connection the newest of its ``idle_group``, if it has one."""
+        self.active_at_s = monotonic()
+        self._changed.add(self)
+
+    @property
+    def idle_group(self) -> str | None:
+        """The group of idle connections that this one is in, or None if it is not idle.
+
+        The group is the client's network. While a valid token waits for its turn, the group is its
+        tenant, so that a flood from the same address does not evict the connection.
+        """
+        requests = self._requests
         has_begun = requests and requests[0].is_complete and not requests[0].is_held_back
-        is_running = has_begun and self._drained is None
-        if self._client.info.is_counted or (is_running and not self._is_discarding):
-            connections.idle.discard(self)
-        elif self._operator is None and self in connections.open:
-            connections.idle.touch(self._network, self)
+        is_running = has_begun and self._drained is None and not self._is_discarding
+        if is_running or self._client.info.is_counted or self._operator is not None:
+            return None
+        account = self._waiting_account if self._is_deferred else ""
+        return tenant_of(account) if account and not is_address(account) else self._network
 
     def _count_lasting(self) -> None:
         """Count the connection toward the principal of a request that has not finished at once."""
@@ -260,9 +264,11 @@ class HttpConnection(asyncio.Protocol):
 
     def _forget_user(self) -> None:
         """Drop the principal and the forwarded address of the request that has ended."""
-        client, info = self._client, self._client.info
+        client = self._client
+        info = client.info
         info.forget()
-        info.address, info.is_exposed = client.address, client.is_exposed
+        info.address = client.address
+        info.is_exposed = client.is_exposed
         self.note_activity()
 
     def abort(self) -> None:
@@ -274,7 +280,7 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection if it has been idle for too long, or schedule the next check."""
         left_s = IDLE_MS / 1000
         if not self._requests:
-            left_s += self._idle_since_s - self._loop.time()
+            left_s += self.active_at_s - monotonic()
         if left_s > 0:
             self._timer = self._loop.call_later(left_s, self._check_idle)
         else:
@@ -297,9 +303,9 @@ class HttpConnection(asyncio.Protocol):
     def _defer(self) -> None:
         if not self._is_deferred:
             self._is_deferred = True
-            account, idle = self._account(), self._connections.idle
-            if self in idle and account and not is_address(account):
-                idle.touch(tenant_of(account), self)  # A flood from its address must not evict it.
+            self._waiting_account = account = self._account()
+            if account and self not in self._changed and not is_address(account):
+                self.note_activity()
             self._scheduler.defer(self._continue, self._priority(), account)
 
     def _account(self) -> str:
@@ -334,6 +340,8 @@ class HttpConnection(asyncio.Protocol):
             self._parse(self._unparsed.popleft())
             if not self._scheduler.has_time():
                 break
+        if not (self._unparsed or self._is_paused or self._held_bytes):
+            return  # ``_parse`` has counted the input.
         is_full = len(self._requests) > 1 or (self._reading is not None and self._reading.is_full)
         if self._is_discarding or not is_full:
             self.resume_reading()
@@ -350,15 +358,14 @@ class HttpConnection(asyncio.Protocol):
         is_between = not (
             parser.is_in_request or self._requests or self._drained or parser.unknown_method
         )
-        self._chunk = data if is_between and len(data) <= REPEATED_BYTES_MAX else b""
-        if self._chunk and (head := self._connections.repeated.get(data)) is not None:
-            request = Request(self, self._client, head)
-            request.is_complete = True
-            self._requests.append(request)
+        if is_between and (repeated := self._connections.repeated.find(data)) is not None:
+            head, body = repeated
+            self._requests.append(Request.of(self, self._client, head, body))
             self._process_pending()
-            if self._requests:
+            if self._requests and self._requests[0].held_bytes > _FREE_BYTES:
                 self._count_input()
             return
+        self._chunk = data if is_between else b""
         try:
             rewritten = parser.feed(data)
         except ProxyRequest as error:
@@ -373,6 +380,7 @@ class HttpConnection(asyncio.Protocol):
             if rewritten is not None:
                 self._parse(rewritten)
                 return
+        self._chunk = b""
         if self._reading is not None:  # Authenticate the client before it sends the whole body.
             self._process_pending()
         if self._parser.is_in_request and not self._is_discarding:
@@ -441,10 +449,11 @@ class HttpConnection(asyncio.Protocol):
     def head_received(self, head: RequestHead) -> None:
         if self._head_timer is not None:
             self._stop_head_timer()
-        self._reading = Request(self, self._client, head)
+        self._reading = Request.of(self, self._client, head)
         self._requests.append(self._reading)
-        if self._chunk and not head.has_body:
+        if self._chunk:
             self._connections.repeated.keep(self._chunk, head)
+            self._chunk = b""
 
     def body_received(self, body: bytes) -> None:
         if self._reading is not None:
@@ -480,9 +489,9 @@ class HttpConnection(asyncio.Protocol):
             self._is_processing = False
         if self._requests:
             self._count_lasting()
-        if len(self._requests) > 1:
-            self.pause_reading()
-            self._count_input()
+            if len(self._requests) > 1:
+                self.pause_reading()
+                self._count_input()
 
     def _process(self, request: Request) -> None:
         if was_holding := self._held_bytes:  # The request may count toward someone else from now.
@@ -496,7 +505,7 @@ class HttpConnection(asyncio.Protocol):
             request.respond(response)
         else:
             request.task = request.awaited = response
-            request.awaited_since = time.perf_counter()
+            request.awaited_since = perf_counter()
             response.add_done_callback(self._end_wait)
         if was_holding:
             self._count_input()
@@ -515,7 +524,8 @@ class HttpConnection(asyncio.Protocol):
         request.task = None  # This breaks a reference cycle.
         if not request.is_over:
             self._interrupted(request)
-        self.resume_reading()
+        if self._unparsed or self._is_paused:
+            self.resume_reading()
         if self._requests:
             self._process_pending()
 
@@ -527,8 +537,8 @@ class HttpConnection(asyncio.Protocol):
         if self._is_discarding and not request.is_responding:
             return  # ``_end`` closes the connection. Aborting it could destroy a refusal.
         if request.can_be_refused and request.is_revoked and not request.head.has_body:
-            again = self._requests[0] = Request(self, self._client, request.head)
-            again.is_complete, again.keeps = True, request.keeps
+            again = self._requests[0] = Request.of(self, self._client, request.head, b"")
+            again.keeps = request.keeps
             self._hold(0)
             self._forget_user()
         elif request.is_responding or (self._agent is not None and request.is_revoked):
@@ -641,8 +651,6 @@ class HttpConnection(asyncio.Protocol):
             self._forget_user()
         if not request.keeps:
             self._end()
-            return
-        self._idle_since_s = self._loop.time()
 
     def _refuse(self, status: int, why: str) -> None:
         """Send a plain-text error response and close the connection.

@@ -2,18 +2,21 @@
 
 import logging
 from collections.abc import Mapping, Sequence
+from time import perf_counter
 from typing import Any, Final
+
+import msgspec
 
 from waypost._protocol.identities import AuthMode, Grants
 from waypost._server.api.http_server.app import AtOnce, HttpApi
 from waypost._server.api.http_server.browsers import CONSOLE_HEADER, refusal_page
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
-from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.responses import TEXT, BufferedResponse
 from waypost._server.api.http_server.tokens import consul_token, query_token, sent_token
-from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, current_account
+from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.namespaces import NO_AGENT, NO_NAMESPACE, Namespace, default_namespace
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -28,6 +31,18 @@ SEEN_MAX: Final = 2_048
 
 The cache is cleared when it is full, so memory use does not grow with the number of identities.
 """
+
+
+class _Access(msgspec.Struct, frozen=True):
+    """Everything that follows from the credentials of a request."""
+
+    principal: Principal | None
+    grants: Grants | None
+    """The principal's grants at the time of authentication."""
+    account: str
+    namespace: Namespace
+    api: AnyApi
+    """The API, filtered by the grants."""
 
 
 class ApiDispatcher:
@@ -56,8 +71,8 @@ class ApiDispatcher:
         self._hosts = hosts
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
-        self._requests: dict[Request, tuple[Principal | None, Grants | None]] = {}
-        """The principal of each request in progress, and its grants when the request started."""
+        self._requests: dict[Request, _Access] = {}
+        """The requests in progress."""
         self._filtered: dict[tuple[str, AnyApi], AnyApi] = {}
         """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
         self._access_version = 0
@@ -83,10 +98,9 @@ class ApiDispatcher:
                 return api.at_once(request)
             if api.has_login or CONSOLE_HEADER in request.headers or request.path in _HEALTH_PATHS:
                 return None
-            self._unwrap(request)
-            principal = self._principal_of(request, api)
-            request.namespace = self._namespace_of(request, principal)
-            return self._filtered_for(principal, api).at_once(request)
+            if self._proxies.networks:
+                self._unwrap(request)
+            return self._authenticate(request, api).api.at_once(request)
         except Exception as error:  # ``serve`` tries again, and sends the error if it recurs.
             if not isinstance(error, WaypostError):
                 log.error("A request failed with an unexpected error.", exc_info=error)
@@ -98,32 +112,38 @@ class ApiDispatcher:
         if api.preflight is not None and request.method == "OPTIONS":
             request.respond(api.preflight)
             return
-        self._unwrap(request)
+        if self._proxies.networks:
+            self._unwrap(request)
+        info = request.client.info
         try:
             has_login = (api.has_login or CONSOLE_HEADER in request.headers) and self.mode != "open"
             token_hashes = await api.token_hashes_of(request) if has_login else ()
-            principal = self._principal_of(request, api, token_hashes)
-            # Counting is slow, so the connection does it later if that cannot fail, or not at all.
-            if has_login or self.connection_tracker.is_crowded:
-                request.client.info.count_toward(principal)
+            access = self._authenticate(request, api, token_hashes)
+            info.count_toward(principal := access.principal)
         except WaypostError as error:
             request.respond(await self._refusal(request, api, error))
             return
         if principal is None and self.mode == "enforced":
             request.respond(self._health_response(request.path))
             return
-        self._requests[request] = (
-            principal,
-            None if principal is None else principal.identity.grants,
-        )
-        request.namespace = self._namespace_of(request, principal)
+        self._requests[request] = access
         PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
-        ACCOUNT.set(current_account())
+        ACCOUNT.set(access.account)
+        api, started_s, resource = access.api, request.awaited_since or perf_counter(), None
         try:
-            response = await self._filtered_for(principal, api).respond(request)
+            try:
+                resource, parameters = api.find(request)
+                response = await api.start(request, resource, parameters)
+            except ClientGone:
+                raise
+            except Exception as error:
+                if not isinstance(error, WaypostError):
+                    log.error("A request failed with an unexpected error.", exc_info=error)
+                response = api.error_response(error)
+            api.observe(resource, request.method, response.status_code, started_s)
             if response.status_code == 403 and principal is not None:
-                request.client.info.note("denied", f"{request.method} {request.path}")
+                info.note("denied", f"{request.method} {request.path}")
             if isinstance(response, BufferedResponse):
                 request.respond(response)
             else:
@@ -143,36 +163,62 @@ class ApiDispatcher:
         return refusal_page(request, error) or api.error_response(error)
 
     def _unwrap(self, request: Request) -> None:
-        if self._proxies.networks and not request.client.is_forwarded:
+        if not request.client.is_forwarded:
             self._proxies.unwrap(request)
             client = request.client
             client.info.address, client.info.is_exposed = client.address, client.is_exposed
 
-    def _principal_of(
+    def _authenticate(
         self, request: Request, api: AnyApi, token_hashes: Sequence[bytes] = ()
-    ) -> Principal | None:
-        """Authenticate a request and return its principal.
+    ) -> _Access:
+        """Authenticate a request, and set its namespace.
 
-        A connection caches the principal of its latest token until an identity changes.
+        A connection caches the result for its latest token until an identity changes.
         Raise an error if the credentials or the Host header are rejected.
         """
+        client, headers, query = request.client, request.headers, request.query_string
+        key = (
+            self._access_version,
+            api,
+            headers.get("authorization"),
+            headers.get("x-consul-token"),
+            CONSOLE_HEADER in headers,
+            client.agent and client.agent.default,
+        )
+        has_only_headers = not (
+            token_hashes
+            or client.is_forwarded
+            or request.path in _HEALTH_PATHS
+            or (query and query_token(query))
+        )
+        if has_only_headers and key == client.cached[0]:
+            access: _Access = client.cached[1]
+            client.info.principal, request.namespace = access.principal, access.namespace
+            return access
+        principal = self._principal_of(request, api, token_hashes)
+        request.namespace = self._namespace_of(request, principal)
+        access = _Access(
+            principal,
+            None if principal is None else principal.identity.grants,
+            principal.usage.account if principal and principal.usage else "",
+            request.namespace,
+            self._filtered_for(principal, api),
+        )
+        # An operator's token depends on the cluster secret, and not on an identity.
+        is_cacheable = type(principal) is Principal and principal.has_token
+        if is_cacheable and has_only_headers and not client.info.insecure_reason:
+            client.cached = key, access
+        return access
+
+    def _principal_of(
+        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
+    ) -> Principal | None:
         client, headers = request.client, request.headers
         principal, info = client.operator, client.info
         if principal is None and self.mode != "open" and request.path not in _HEALTH_PATHS:
-            credentials = None
-            if not (token_hashes or client.is_forwarded or query_token(request.query_string)):
-                sent = headers.get("authorization"), headers.get("x-consul-token")
-                credentials = self._access_version, sent
-                if credentials == client.cached[0]:
-                    info.principal = client.cached[1]
-                    return info.principal
             is_direct = sender_of(client.address, headers) and self._hosts.is_fixed(headers)
             info.is_relayed = client.agent is not None or not is_direct
             principal = info.authenticate(self._token_of(request, api), token_hashes)
-            # An operator's token depends on the cluster secret, and not on an identity.
-            is_cacheable = type(principal) is Principal and principal.has_token
-            if is_cacheable and credentials is not None and not info.insecure_reason:
-                client.cached = credentials, principal
         # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
         # token, because an attacker's web page cannot obtain a token.
         if principal is None or not principal.has_token:
@@ -230,7 +276,8 @@ class ApiDispatcher:
         self.mode = mode
         self._access_version += 1
         self._filtered.clear()
-        for request, (principal, grants) in self._requests.items():
+        for request, access in self._requests.items():
+            principal, grants = access.principal, access.grants
             try:
                 if principal is not None:
                     principal.refresh()

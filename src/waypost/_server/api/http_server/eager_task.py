@@ -10,7 +10,7 @@ import asyncio
 from asyncio.tasks import _enter_task, _leave_task  # pyright: ignore[reportPrivateUsage]
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any, cast
+from typing import Any
 
 
 class EagerTask:
@@ -73,7 +73,8 @@ class EagerTask:
 
     def _step(self, _: object = None) -> None:
         """Resume the coroutine. A future that it has awaited raises its own exception."""
-        loop, coroutine, task = self._loop, self._coroutine, cast("asyncio.Task[None]", self)
+        loop, coroutine = self._loop, self._coroutine
+        task: Any = self
         assert coroutine is not None
         self._waiter = error = None
         _enter_task(loop, task)

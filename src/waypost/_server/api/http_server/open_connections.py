@@ -1,5 +1,6 @@
 """The open connections of one HTTP server, and the limits on their number."""
 
+from operator import attrgetter
 from typing import Final, Protocol
 
 from waypost._server.api.http_server.app import AtOnce
@@ -40,7 +41,12 @@ class Dispatcher(Protocol):
 
 
 class Closable(Protocol):
-    """The methods of ``HttpConnection`` that close it."""
+    """The methods of ``HttpConnection`` that decide whether to close it, and that close it."""
+
+    active_at_s: float
+
+    @property
+    def idle_group(self) -> str | None: ...
 
     def close(self) -> None: ...
 
@@ -57,14 +63,31 @@ class HttpConnections:
         self._files = files
         dispatcher.connection_tracker.capacities["http"] = CONNECTIONS_MAX
         self.open: set[Closable] = set()
-        self.idle = EvictionOrder[Closable]()
-        """The idle connections by network, or by tenant while a valid token waits for its turn."""
+        self._idle = EvictionOrder[Closable]()
+        """The idle connections, by their ``idle_group``."""
+        self.changed: set[Closable] = set()
+        """The connections whose state has changed since ``_idle`` was updated.
+
+        Every request changes the order, but only a new connection needs it.
+        """
         self.repeated = RepeatedRequests()
         self.is_closing = False
 
+    def remove(self, connection: Closable) -> None:
+        """Forget a connection that is closing."""
+        self.open.discard(connection)
+        self.changed.discard(connection)
+        self._idle.discard(connection)
+
     def make_room(self, network: str = "") -> bool:
         """Return True if a client may connect. Close an idle connection if there are too many."""
-        tracker, idle = self.dispatcher.connection_tracker, self.idle
+        tracker, idle = self.dispatcher.connection_tracker, self._idle
+        for each in sorted(self.changed, key=attrgetter("active_at_s")):
+            if each in self.open and (group := each.idle_group) is not None:
+                idle.touch(group, each)
+            else:
+                idle.discard(each)
+        self.changed.clear()
         is_full = len(self.open) >= CONNECTIONS_MAX
         if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:
             idle.pop(network).evict()

@@ -1,36 +1,80 @@
 """A cache of parsed HTTP requests, keyed by their raw bytes.
 
-Polling clients send the same bytes repeatedly, and parsing a request takes longer than sending a
-cached response.
+Parsing a request takes longer than sending a cached response, and most of that time goes into the
+headers. A client sends the same headers with every request, and a polling client repeats the whole
+request. Only bytes that the parser has accepted are cached. Anything unusual goes to the parser.
 """
 
+import re
 from typing import Final
 
 from waypost._server.api.http_server.request import RequestHead
+from waypost.model._limits import HEADER_FIELDS_MAX
 
 REPEATED_BYTES_MAX: Final = 1_024
-"""The maximum size of a request that may be cached.
+"""The maximum size of a head that may be cached.
 
-Polling requests are short. With this limit, the keys of a full cache take at most 1 MiB.
+The heads of API clients are short. With this limit, the keys of a full table take at most 1 MiB.
 """
 _REPEATED_MAX: Final = 1_024
-"""The maximum number of cached requests.
+"""The maximum number of entries in each table.
 
-Clients can send any number of different requests, so the cache is cleared when it is full.
+Clients can send any number of different requests, so a table is cleared when it is full.
 """
 _HEAD_END: Final = b"\r\n\r\n"
+_match_line: Final = re.compile(
+    rb"(GET|PUT|POST|DELETE) (/[A-Za-z0-9/._~:@-]{0,512})(?:\?([A-Za-z0-9=&._-]{1,128}))? HTTP/1\.1"
+).fullmatch
+"""Matches a request line that is valid, is short and needs no decoding."""
 
 
 class RepeatedRequests:
-    """A cache that maps the raw bytes of a request without a body to its parsed head."""
+    """The heads of recent requests."""
 
     def __init__(self) -> None:
-        self._heads: dict[bytes, RequestHead] = {}
-        self.get = self._heads.get
+        self._by_request: dict[bytes, RequestHead] = {}
+        """The requests without a body."""
+        self._by_headers: dict[bytes, tuple[RequestHead, int]] = {}
+        """A head with each block of headers, and the size of the body that the block announces."""
+
+    def find(self, data: bytes) -> tuple[RequestHead, bytes] | None:
+        """Return the head and the body if ``data`` is exactly one request with known headers."""
+        if (head := self._by_request.get(data)) is not None:
+            return head, b""
+        start, end, body = data.partition(_HEAD_END)
+        line, _, headers = start.partition(b"\r\n")
+        known, body_bytes = self._by_headers.get(headers) or (None, -1)
+        if known is None or body_bytes != len(body) or not end or not (found := _match_line(line)):
+            return None
+        method, path, query = found.groups(b"")
+        head = RequestHead(
+            method.decode(),
+            path.decode(),
+            path,
+            query,
+            known.headers,
+            known.header_count,
+            known.header_bytes,
+            known.has_body,
+            "1.1",
+            known.keeps,
+            True,
+        )
+        if method == b"GET":
+            self.keep(data, head)
+        return head, body
 
     def keep(self, data: bytes, head: RequestHead) -> None:
-        """Cache the head if ``data`` is exactly one request."""
-        if data.endswith(_HEAD_END) and data.count(_HEAD_END) == 1:
-            if len(self._heads) >= _REPEATED_MAX:
-                self._heads.clear()
-            self._heads[data] = head
+        """Cache the head of the request with which ``data`` starts."""
+        start, end, rest = data.partition(_HEAD_END)
+        if not end or len(start) > REPEATED_BYTES_MAX or head.header_count > HEADER_FIELDS_MAX:
+            return
+        for table in (self._by_request, self._by_headers):
+            if len(table) >= _REPEATED_MAX:
+                table.clear()
+        if not (rest or head.has_body):
+            self._by_request[data] = head
+        line, _, headers = start.partition(b"\r\n")
+        length = head.headers.get("content-length", "0")
+        if _match_line(line) and length.isdecimal() and "transfer-encoding" not in head.headers:
+            self._by_headers[headers] = head, int(length)

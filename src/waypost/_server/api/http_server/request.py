@@ -3,7 +3,8 @@
 import asyncio
 from collections.abc import Generator, Hashable, Iterable
 from contextlib import contextmanager
-from typing import Final, Protocol
+from time import time
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -12,7 +13,7 @@ from waypost._server.api.http_server.responses import BufferedResponse, Header, 
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.namespaces import NO_NAMESPACE
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 
 BODY_BYTES_HELD: Final = 65_536
 """The number of request body bytes that may be buffered before the connection stops reading.
@@ -44,8 +45,8 @@ class HttpClient(msgspec.Struct, kw_only=True):
     agent: ForwardingAgent | None = None
     is_forwarded: bool = False
     """True if this is a copy for one request from a trusted proxy."""
-    cached: tuple[Hashable, Principal | None] = None, None
-    """The latest valid credentials, and their principal. See ``ApiDispatcher``."""
+    cached: tuple[object, Any] = None, None
+    """The latest valid credentials, and what follows from them. See ``ApiDispatcher``."""
 
 
 class RequestHead(msgspec.Struct, frozen=True, gc=False):
@@ -64,6 +65,8 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
     http_version: str = "1.1"
     keeps: bool = True
     """True if the client wants to keep the connection open."""
+    is_ordinary: bool = False
+    """True if the head is known to be short and to have no percent-encoded characters."""
 
 
 class Stream(Protocol):
@@ -85,68 +88,65 @@ class Stream(Protocol):
     def completed(self, request: "Request") -> None: ...
 
 
-class Request:
+class Request(msgspec.Struct, eq=False):
     """A request in progress. ``RequestHead`` describes the attributes that come from it."""
 
-    __slots__ = (
-        "_buffer",
-        "_connection",
-        "_gone",
-        "_is_chunked",
-        "_is_gone",
-        "_received",
-        "_retained",
-        "_waiter",
-        "awaited",
-        "awaited_since",
-        "body",
-        "client",
-        "head",
-        "headers",
-        "is_complete",
-        "is_held_back",
-        "is_over",
-        "is_responding",
-        "is_revoked",
-        "keeps",
-        "method",
-        "namespace",
-        "path",
-        "query_string",
-        "task",
-    )
+    _connection: Stream
+    client: HttpClient
+    head: RequestHead
+    method: str
+    path: str
+    query_string: bytes
+    headers: dict[str, str]
+    """The headers. Replace the dict to change them, because other requests may share it."""
+    keeps: bool
+    """True if the connection stays open after the response."""
+    body: bytes | None
+    """The whole body, or None while ``read_body`` would have to wait for it."""
+    is_complete: bool
+    _buffer: bytes
+    _received: int
+    namespace: Namespace = NO_NAMESPACE
+    """The client's default namespace, which the dispatcher sets."""
+    is_responding: bool = False
+    is_over: bool = False
+    is_held_back: bool = False
+    """True inside ``held_back``."""
+    is_revoked: bool = False
+    """True if the handler was canceled because the principal's permissions have changed."""
+    task: "EagerTask | asyncio.Future[None] | None" = None
+    """The task that handles the request, or the future that the request is waiting for."""
+    awaited: "asyncio.Future[None] | None" = None
+    """The future that ``at_once`` returned for this request, if any."""
+    awaited_since: float = 0.0
+    _is_gone: bool = False
+    _is_chunked: bool = False
+    _waiter: "asyncio.Future[None] | None" = None
+    _gone: "asyncio.Future[None] | None" = None
+    _retained: tuple[int, Hashable] = (0, None)
 
-    def __init__(self, connection: Stream, client: HttpClient, head: RequestHead) -> None:
-        self.client = client
-        self.head = head
-        self.method = head.method
-        self.path = head.path
-        self.query_string = head.query_string
-        self.headers = head.headers
-        """The headers. Replace the dict to change them, because other requests may share it."""
-        self.namespace = NO_NAMESPACE
-        """The client's default namespace, which the dispatcher sets."""
-        self.keeps = head.keeps
-        """True if the connection stays open after the response."""
-        self.body: bytes | None = None if head.has_body else b""
-        """The whole body, or None while ``read_body`` would have to wait for it."""
-        self.is_complete = self.is_responding = self.is_over = False
-        self.is_held_back = False
-        """True inside ``held_back``."""
-        self.is_revoked = False
-        """True if the handler was canceled because the principal's permissions have changed."""
-        self.task: EagerTask | asyncio.Future[None] | None = None
-        """The task that handles the request, or the future that the request is waiting for."""
-        self.awaited: asyncio.Future[None] | None = None
-        """The future that ``at_once`` returned for this request, if any."""
-        self.awaited_since = 0.0
-        self._connection = connection
-        self._buffer = b""
-        self._received = 0
-        self._is_gone = self._is_chunked = False
-        self._waiter: asyncio.Future[None] | None = None
-        self._gone: asyncio.Future[None] | None = None
-        self._retained: tuple[int, Hashable]
+    @staticmethod
+    def of(
+        connection: Stream, client: HttpClient, head: RequestHead, body: bytes | None = None
+    ) -> "Request":
+        """Create a request. ``body`` is None unless the whole request has arrived."""
+        return Request(
+            connection,
+            client,
+            head,
+            head.method,
+            head.path,
+            head.query_string,
+            head.headers,
+            head.keeps,
+            body if head.has_body else b"",
+            body is not None,
+            body or b"",
+            len(body) if body else 0,
+        )
+
+    def __repr__(self) -> str:
+        return f"<Request {self.method} {self.path!r}>"  # The other fields can hold secrets.
 
     # Calls from the connection
 
@@ -278,8 +278,9 @@ class Request:
         A proxy would otherwise send another client's request on a connection that is closing.
         """
         keeps = self.keeps and self.is_complete and not self._connection.is_stopping
-        request = self.method, self.head.http_version, keeps
-        head, self.keeps, self._is_chunked = framed_head(status, headers, length, request)
+        head, self.keeps, self._is_chunked = framed_head(
+            status, tuple(headers), length, self.method, self.head.http_version, keeps, int(time())
+        )
         self.is_responding = True
         return head
 

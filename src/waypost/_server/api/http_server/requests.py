@@ -41,6 +41,8 @@ _TYPE = TypeVar("_TYPE")
 
 def check_head(head: RequestHead) -> None:
     """Reject a request whose URL or headers are malformed or too large."""
+    if head.is_ordinary:
+        return
     path, query = head.raw_path, head.query_string
     if len(path) + len(query) > URL_BYTES_MAX:
         raise UrlTooLong(
@@ -85,12 +87,14 @@ def check_origin(headers: Mapping[str, str]) -> None:
     proxy that rewrites the host. Otherwise, it uses ``Origin`` (Fetch standard, section 3.1; W3C
     Fetch Metadata, section 2.4).
     """
+    if "origin" not in headers and "sec-fetch-site" not in headers:
+        return
     origin = headers.get("origin")
     site = headers.get("sec-fetch-site")
     if site is not None:
         is_own = site in ("same-origin", "none")
     else:
-        is_own = origin is None or origin.partition("://")[2] == headers.get("host")
+        is_own = origin is not None and origin.partition("://")[2] == headers.get("host")
     if not is_own:
         site_name = repr(origin[:100]) if origin else "another site"
         raise CrossSite(

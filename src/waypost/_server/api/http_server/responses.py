@@ -49,27 +49,30 @@ def encode_headers(headers: Mapping[str, str]) -> Headers:
     return [(name.encode(), value.encode("latin-1", "replace")) for name, value in headers.items()]
 
 
-def framed_head(
-    status: int, headers: Iterable[Header], length: int | None, request: tuple[str, str, bool]
-) -> tuple[bytes, bool, bool]:
-    """Add the framing headers and the date, and encode a response head.
-
-    ``length`` is the size of the body, or None if it is unknown. ``request`` has the request's
-    method, its HTTP version, and whether the connection may stay open. Return the head,
-    whether the connection stays open, and whether the body is chunked.
-    """
-    return _framed(status, tuple(headers), length, request, int(time.time()))
-
-
 @functools.lru_cache(256)  # The result is cached, because many responses have identical headers.
-def _framed(
+def framed_head(
     status: int,
     given: tuple[Header, ...],
     length: int | None,
-    request: tuple[str, str, bool],
+    method: str,
+    http_version: str,
+    keeps: bool,
     second: int,
 ) -> tuple[bytes, bool, bool]:
-    method, http_version, keeps = request
+    """Add the framing headers and the date, and encode a response head.
+
+    Args:
+        status: The status code.
+        given: The handler's headers.
+        length: The size of the body, or None if it is unknown.
+        method: The request's method.
+        http_version: The request's HTTP version.
+        keeps: Whether the connection may stay open.
+        second: The Unix time in seconds.
+
+    Returns:
+        The head, whether the connection stays open, and whether the body is chunked.
+    """
     headers, is_chunked = list(given), False
     has_length = any(name == b"content-length" for name, _ in headers)
     if not has_length and status >= 200 and status not in (204, 304):

@@ -3,6 +3,7 @@
 import re
 from base64 import b64decode
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qsl
 
@@ -21,7 +22,12 @@ _TOKEN_HEADER: Final = re.compile(rb"\n(authorization|x-consul-token): *([^\r]*)
 def unparsed_token(data: bytes) -> str:
     """Return the token in the start of a request, only to decide when to parse the request."""
     found = _TOKEN_HEADER.search(data)
-    return sent_token({found[1].decode().lower(): found[2].decode("latin-1")}) if found else ""
+    return _token_in_header(*found.groups()) if found else ""
+
+
+@lru_cache(64)  # A busy node defers most requests, and they come from few identities.
+def _token_in_header(name: bytes, value: bytes) -> str:
+    return sent_token({name.decode().lower(): value.decode("latin-1")})
 
 
 def query_token(query: bytes) -> str:

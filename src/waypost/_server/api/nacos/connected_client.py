@@ -45,7 +45,7 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, origin_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import write_for
+from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.scheduler import ACCOUNT

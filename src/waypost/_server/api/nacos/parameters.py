@@ -1,7 +1,7 @@
 """Parse Nacos HTTP request parameters from the query string and the form body."""
 
 import re
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -47,7 +47,8 @@ class _Place(msgspec.Struct, frozen=True, rename="camel", gc=False):
 class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     """The request parameters that any Nacos route accepts. Unknown parameters are ignored."""
 
-    request: Request
+    origin: Any
+    """The ``Request``, whose type msgspec cannot convert to. The server sets this field."""
     sender: str
     """The client's address. The server sets this field, and the client cannot override it."""
     access_token: str = ""
@@ -101,6 +102,10 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
 
     __repr__ = repr_without("access_token", "password")
 
+    @property
+    def request(self) -> Request:
+        return cast("Request", self.origin)
+
     def name(self) -> NacosName:
         namespace = namespace_for(self.namespace_id, PRINCIPAL.get())
         return read_name(namespace, self.group_name, self.service_name)
@@ -153,7 +158,7 @@ async def read_parameters(request: Request, *, is_authenticated: bool = True) ->
         form = await read_body(request, limit)
         pairs += await _form_pairs(form)
     given: dict[str, object] = {name: value for name, value in pairs if value}
-    given["request"] = request
+    given["origin"] = request
     given["sender"] = sender_of(request.client.address, request.headers)
     try:
         return msgspec.convert(given, NacosParameters, strict=False)

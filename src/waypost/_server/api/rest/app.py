@@ -7,6 +7,7 @@ returned as RFC 9457 problem documents.
 
 import copy
 import time
+from collections.abc import Awaitable
 from typing import Final
 
 import msgspec
@@ -179,26 +180,16 @@ class RestApi(HttpApi[Operation]):
             return login.session_response(self.state.features, request, None, why_ended)
         return None
 
-    async def call(
+    def call(
         self, route: Operation, request: Request, parameters: dict[str, str]
-    ) -> Response:
+    ) -> Awaitable[Response]:
         """Validate the request's parameters and body, then call the operation's handler."""
         text = request.query_string
         query = Parameters(text, [each.name for each in route.parameters]) if text else _NO_QUERY
-        call = Call(self.state, self.reads, request, parameters, query)
-        if route.body is None:
-            if (request.body or await read_body(request)).strip() not in _NO_BODY:
-                raise Invalid(
-                    "This operation takes no request body, and would ignore it. Remove the body, "
-                    "and see /openapi.json for the query parameters.",
-                    field="body",
-                )
-            return await route.handler(call)
-        if content := request.body or await read_body(request):
-            return await route.handler(call, decode(content, route.body))
-        if route.is_body_optional:
-            return await route.handler(call, route.body())
-        raise Invalid("The request body is required. Send a JSON object.", field="body")
+        call = Call.of(self.state, self.reads, request, parameters, query)
+        if request.body is None:
+            return _call_after_body(route, call)
+        return _call_handler(route, call, request.body)
 
     def unknown_route(self, path: str) -> WaypostError:
         """Return an error that points to the OpenAPI document."""
@@ -214,3 +205,23 @@ class RestApi(HttpApi[Operation]):
         """End all open event streams and address tests."""
         self.state.streams.closing.set()
         self.state.address_tests.close()
+
+
+async def _call_after_body(route: Operation, call: Call) -> Response:
+    return await _call_handler(route, call, await read_body(call.request))
+
+
+def _call_handler(route: Operation, call: Call, body: bytes) -> Awaitable[Response]:
+    if route.body is None:
+        if body.strip() not in _NO_BODY:
+            raise Invalid(
+                "This operation takes no request body, and would ignore it. Remove the body, "
+                "and see /openapi.json for the query parameters.",
+                field="body",
+            )
+        return route.handler(call)
+    if body:
+        return route.handler(call, decode(body, route.body))
+    if route.is_body_optional:
+        return route.handler(call, route.body())
+    raise Invalid("The request body is required. Send a JSON object.", field="body")

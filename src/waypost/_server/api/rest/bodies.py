@@ -486,17 +486,18 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return round(self.ttl * 1000)
 
     def instance(self, service: str, instance_id: str) -> Instance:
-        """Convert the registration to an ``Instance``.
+        """Convert the registration to an ``Instance``, which the registry still has to validate.
 
         Args:
             service: The service name, which is not part of the registration body.
             instance_id: The instance id, which is not part of the registration body.
 
         Raises:
-            Invalid: A field is invalid.
+            Invalid: A field that only this API has is invalid.
         """
+        is_described = self.mcp is not None or self.a2a is not None
         instance = Instance(
-            lane_name(service, self.lane and validate_lane(self.lane)),
+            lane_name(service, validate_lane(self.lane)) if self.lane else service,
             instance_id,
             self.host,
             self.port,
@@ -504,15 +505,13 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             self.zone,
             self.version,
             self.tags,
-            self.meta | as_meta(self.mcp, self.a2a),
+            self.meta | as_meta(self.mcp, self.a2a) if is_described else self.meta,
             self.ports,
             self.incarnation,
             self.node,
         )
-        instance = validate_instance(instance)
         check_incarnation(self.incarnation)
         validate_ttl(self.ttl * 1000)
-        validate_why(self.why)
         return instance
 
 
@@ -565,7 +564,8 @@ class RegisterItem(
 
     def check(self) -> None:
         """Raise ``Invalid`` if a field is invalid."""
-        self.instance(self.service, self.id)
+        validate_instance(self.instance(self.service, self.id))
+        validate_why(self.why)
         self.own_checks()
 
 

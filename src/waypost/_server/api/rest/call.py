@@ -3,8 +3,11 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Concatenate
 
+import msgspec
+
 from waypost._protocol.health_checks import Check
 from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks
+from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters, sender_of
@@ -14,9 +17,16 @@ from waypost._server.api.rest.streams import EventStreams
 from waypost._server.features.checks.reachability import BackgroundTests
 from waypost._server.features.container import Features
 from waypost._server.registry.namespaces import full_name, service_in
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Instance, ServiceName, validate_instance_id, validate_service
+from waypost.model import (
+    Instance,
+    ServiceName,
+    validate_instance,
+    validate_instance_id,
+    validate_service,
+)
 
 
 class RestState:
@@ -33,49 +43,44 @@ class RestState:
         """The encoded instances of large services."""
 
 
-class Call:
-    """A REST request with its path and query parameters.
+class Call(msgspec.Struct):
+    """A REST request with its path and query parameters."""
 
-    The service name and the ids in the path are validated on construction.
-    """
+    state: RestState
+    features: Features
+    registry: NodeRegistry
+    reads: ReadView
+    request: Request
+    query: Parameters
+    name: str = ""
+    """The full name of the service in the path, before normalization."""
+    service: ServiceName = ""
+    id: str = ""
+    file: str = ""
+    check: str = ""
 
-    __slots__ = (
-        "check",
-        "features",
-        "file",
-        "id",
-        "name",
-        "query",
-        "reads",
-        "registry",
-        "request",
-        "service",
-        "state",
-    )
-
-    def __init__(
-        self,
+    @staticmethod
+    def of(
         state: RestState,
         reads: ReadView,
         request: Request,
         parameters: Mapping[str, str],
         query: Parameters,
-    ) -> None:
-        self.state = state
-        self.features = state.features
-        self.registry = state.features.registry
-        self.reads = reads
-        self.request = request
-        self.query = query
-        self.name = full_name(parameters.get("service", ""), request.namespace)
-        """The full name of the service in the path, before normalization."""
-        self.service = validate_service(self.name) if "service" in parameters else ""
-        self.id = parameters.get("id", "")
-        self.file = parameters.get("file", "")
-        self.check = parameters.get("check", "")
-        for one in (self.id, self.check):
-            if one:
-                validate_instance_id(one)
+    ) -> "Call":
+        """Create a call. Raise ``Invalid`` if a name or an id in the path is malformed."""
+        call = Call(state, state.features, state.features.registry, reads, request, query)
+        if "service" in parameters:
+            call.name = name = full_name(parameters["service"], request.namespace)
+            call.service = validate_service(name)
+        if "id" in parameters:
+            call.id = parameters["id"]
+            validate_instance_id(call.id)
+        if "check" in parameters:
+            call.check = parameters["check"]
+            validate_instance_id(call.check)
+        if "file" in parameters:
+            call.file = parameters["file"]
+        return call
 
     def service_of(self, name: str) -> ServiceName:
         """Return the service that a name in the query or the body refers to."""
@@ -88,7 +93,9 @@ class Call:
 
     def checks_of(self, body: Registration, instance: Instance) -> tuple[Check, ...] | None:
         """Return the checks to store for a registration, or None to keep the existing checks."""
-        checks = with_protocol_checks(instance, body.own_checks())
+        if body.checks is None and FIRST_KEYS.isdisjoint(instance.meta):
+            return None
+        checks = with_protocol_checks(validate_instance(instance), body.own_checks())
         return None if checks is None else self.features.checks.checks_from(self.sender, checks)
 
 

@@ -47,18 +47,18 @@ from waypost._server.api.rest.errors import NotReady, problem_of
 from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition
 from waypost._server.api.rest.streams import EventStream
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.registry.auth.principals import PRINCIPAL, current_account
+from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.namespaces import full_name, is_listed
 from waypost._server.registry.operations.incarnations import validate_incarnation
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.runtime.chunking import cooperatively, in_slices, is_large, json_array, pause
-from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError, with_cause
+from waypost._server.runtime.scheduler import ACCOUNT
+from waypost.errors import UnknownCheck, UnknownService, WaypostError, with_cause
 from waypost.model import (
     HEALTHS,
     HealthFilter,
-    Instance,
     Query,
     Revision,
     Source,
@@ -82,8 +82,6 @@ _STARTED_AT_ONCE: Final = 100
 async def register(call: Call, body: Registration) -> Response:
     """Register an instance, or update an existing registration."""
     instance = body.instance(call.name, call.id)
-    call.service = instance.service  # The body may have added a lane.
-    before = _registered(call)
     done = await call.registry.register(
         instance,
         ttl_ms=body.ttl_ms,
@@ -92,11 +90,13 @@ async def register(call: Call, body: Registration) -> Response:
         checks=call.checks_of(body, instance),
     )
     tests = call.state.address_tests
-    if before is None or before.port != instance.port or before.host != instance.host:
-        tests.add(instance, lambda: call.sender, current_account())
-    warnings = tests.take_warnings(call.service, call.id)
+    if done.has_new_address:
+        tests.add(done.instance, lambda: call.sender, ACCOUNT.get())
+        warnings: tuple[str, ...] = ()
+    else:
+        warnings = tests.take_warnings(done.instance.service, call.id)
     response = Registered(done.revision, done.incarnation, body.ttl, warnings)
-    return json_response(response, 201 if before is None else 200)
+    return json_response(response, 201 if done.is_new else 200)
 
 
 async def renew(call: Call) -> Response:
@@ -195,13 +195,6 @@ def incarnation_of(call: Call) -> int:
     incarnation = call.query.number("incarnation")
     check_incarnation(incarnation)
     return incarnation
-
-
-def _registered(call: Call) -> Instance | None:
-    try:
-        return call.reads.record(call.service, call.id).instance
-    except (UnknownService, UnknownInstance):
-        return None
 
 
 # Reads

@@ -7,6 +7,7 @@ https://prometheus.io/docs/instrumenting/exposition_formats/ ("Text-based format
 
 import math
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate, chain
 from typing import Final
@@ -27,19 +28,15 @@ class HttpMetrics:
     """Request counts by route, method and status, and request latencies by route."""
 
     def __init__(self) -> None:
-        self._requests: dict[tuple[str, str, int], int] = {}
-        self._latencies: dict[str, list[int]] = {}
-        self._seconds: dict[str, float] = {}
+        self._requests = defaultdict[tuple[str, str, int], int](int)
+        self._latencies = defaultdict[str, list[int]](lambda: [0] * (len(BUCKETS_S) + 1))
+        self._seconds = defaultdict[str, float](float)
 
     def observe(self, route: str, method: str, status: int, seconds: float) -> None:
         """Record one request."""
-        key = (route, method, status)
-        self._requests[key] = self._requests.get(key, 0) + 1
-        counts = self._latencies.get(route)
-        if counts is None:
-            counts = self._latencies[route] = [0] * (len(BUCKETS_S) + 1)
-        counts[bisect_left(BUCKETS_S, seconds)] += 1
-        self._seconds[route] = self._seconds.get(route, 0.0) + seconds
+        self._requests[route, method, status] += 1
+        self._latencies[route][bisect_left(BUCKETS_S, seconds)] += 1
+        self._seconds[route] += seconds
 
     def metrics(self) -> list[Metric]:
         requests = [

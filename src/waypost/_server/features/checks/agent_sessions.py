@@ -44,6 +44,7 @@ from waypost._protocol.health_checks import (
     is_live_agent,
     validate_node,
 )
+from waypost._protocol.wire import Outcomes
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.machines import ALIVE_OUTPUT, Machines
 from waypost._server.features.checks.operations import CheckOperations
@@ -205,7 +206,8 @@ class AgentOperations:
             validate_fields(command)
         node.admit("register")
         end = node.pending_results.begin(current_account(), len(commands), len(part))
-        request_id, done = node.awaited.expect()
+        done: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
+        request_id = node.awaited.expect([(done, len(commands))])
         done.add_done_callback(lambda _: end())
         node.offer(part, node.awaited, request_id, None, PROTOCOL.get())
         await asyncio.shield(done)

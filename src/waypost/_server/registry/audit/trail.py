@@ -413,9 +413,14 @@ def _granted(grants: Grants) -> dict[str, Any]:
     return {name: value for name, value in msgspec.structs.asdict(grants).items() if value}
 
 
+@cache
+def _searched_fields(kind: type[msgspec.Struct]) -> list[str]:
+    return [name for name in kind.__struct_fields__ if name in {*_WITH_FURTHER, *_LOGGED_FIELDS}]
+
+
 def _fields(value: msgspec.Struct) -> dict[str, Any]:
     found: dict[str, Any] = {}
-    for name in value.__struct_fields__:
+    for name in _searched_fields(type(value)):
         inner = getattr(value, name)
         if name in _WITH_FURTHER and inner is not None:
             found |= _fields(inner)

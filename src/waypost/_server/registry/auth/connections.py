@@ -124,7 +124,7 @@ class ClientInfo(Holder):
         if self.insecure_reason:
             self._all.warnings.remember(self)
         if self._usage is not None:
-            self._count_for(None)
+            self._all.lapsed.add(self)
         self.principal, self.is_counted, self.insecure_reason = None, False, ""
 
     def _adopt(self, principal: Principal | None) -> Principal | None:
@@ -211,7 +211,8 @@ class ClientInfo(Holder):
         """The counters that this client's memory counts toward, or None if it has no limits."""
         if self.principal is not None:
             return self.principal.usage
-        return self._usage or self._all.usage_of(None, self.address)
+        is_current = self._usage is not None and self not in self._all.lapsed
+        return self._usage if is_current else self._all.usage_of(None, self.address)
 
     @property
     def account(self) -> str:
@@ -299,12 +300,6 @@ class ConnectionTracker(Holdings):
             cast("asyncio.WriteTransport", transport).set_write_buffer_limits(WRITE_BUFFER_BYTES)
         return client_info
 
-    @property
-    def is_crowded(self) -> bool:
-        """False if there are so few connections that nobody can have reached a share of them."""
-        limit = min(self.limits.connections, self.files.for_clients, *self.capacities.values())
-        return 8 * len(self.present) >= limit
-
     def network_of(self, address: str) -> str:
         """Return the key that groups the clients at an address.
 
@@ -331,9 +326,9 @@ class ConnectionTracker(Holdings):
 
     def account_of(self, token: str, address: str) -> str:
         """Return the scheduler's account for a request that is not yet authenticated."""
-        if not self.is_enforced:
+        if self._node is None or not (identities := self._node.catalog.identities).is_enforced:
             return ""
-        name = token and self.node.catalog.identities.by_token_hash.get(sha256_of(token))
+        name = token and identities.by_token_hash.get(sha256_of(token))
         return name or account_at(self.network_of(address))
 
     def usage_of_account(self, account: str) -> Usage:

@@ -53,6 +53,7 @@ class Holder(ABC):
         """The counters that this client's memory counts toward, or None if it has no limits."""
 
     def _count_for(self, usage: Usage | None) -> None:
+        self._holdings.lapsed.discard(self)
         if usage is self._usage or (usage is not None and self._has_left):
             return
         limits = self._holdings.connection_limits(self.protocol)
@@ -69,6 +70,10 @@ class Holder(ABC):
                 self._give_back(self._usage, what, 1)
         self._usage = usage
 
+    def stop_counting(self) -> None:
+        """Release the connection's units, but not its bytes."""
+        self._count_for(None)
+
     def _take(self, usage: Usage, what: str, limit: int, count: int) -> None:
         """Reserve connections or bytes, if necessary by closing others without a token."""
         while True:
@@ -76,7 +81,10 @@ class Holder(ABC):
                 usage.take(what, limit, count, is_shared=what not in _PER_TENANT)
                 break
             except Overloaded:
-                if not self._holdings.displace(self, usage.account, what, count):
+                holdings = self._holdings
+                if holdings.lapsed:
+                    holdings.release_lapsed()
+                elif not holdings.displace(self, usage.account, what, count):
                     raise
         if is_address(usage.account):
             self._holdings.displaceable.setdefault((usage.account, what), {})[self] = None
@@ -190,6 +198,12 @@ class Holdings:
         """The maximum number of connections of each protocol that has such a limit."""
         self.displaceable: dict[tuple[str, str], dict[Holder, None]] = {}
         """The connections without a token that hold each resource, by account and resource."""
+        self.lapsed: set[Holder] = set()
+        """The connections that are still counted for a request that has ended.
+
+        The next request usually has the same principal, and counting is slow. These connections
+        are therefore released only before a limit would refuse someone.
+        """
         self._ledger = Ledger(clock)
 
     def tick(self, now_ns: int) -> None:
@@ -198,6 +212,11 @@ class Holdings:
             unread.close_stalled(now_ns)
             if not unread.total:
                 self.with_unread.remove(unread)
+
+    def release_lapsed(self) -> None:
+        """Stop counting the connections whose requests have ended."""
+        for holder in list(self.lapsed):
+            holder.stop_counting()
 
     def connection_limits(self, protocol: str) -> list[tuple[str, int]]:
         """Return the resources of which a connection takes one unit, with their limits."""

@@ -148,6 +148,16 @@ class Usage:
             ledger.resources.pop(_LOCKED, None)
         self.take(_LOCKED, LOCKED_BYTES_PER_MINUTE, size)
 
+    def is_far_from_limits(self, commands: int, size: int) -> bool:
+        """Return True if ``begin_write`` would accept a write, however it were divided."""
+        of_all, tenant = self._ledger.pending, self._tenant
+        written = self._written if self._second_ns == tenant.second_ns else 0
+        return (
+            2 * (of_all.commands + commands) < _WAITING_COMMANDS_MAX
+            and 2 * (of_all.bytes + size) < _WAITING_BYTES_MAX
+            and fair_room(tenant.writes_left, written) >= commands
+        )
+
     def begin_write(self, commands: int, size: int) -> None:
         """Count a write as pending until ``end_write`` is called.
 

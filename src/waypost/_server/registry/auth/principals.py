@@ -185,6 +185,16 @@ class Principal:
         if self.is_limited and not may_request(self.identity, kind, service):
             raise denied(self.identity, f"{what} {service!r}" if service else what)
 
+    @property
+    def acts_for(self) -> ActFor:
+        """The command that names the principal at the start of each of its writes."""
+        if self._acts_for is None:
+            identity, quota = self.identity, None if self.usage is None else self.usage.quota
+            self._acts_for = ActFor(
+                identity.name, identity.generation, self.protocol, self.address, quota
+            )
+        return self._acts_for
+
     def offer(
         self,
         commands: list[Command],
@@ -206,12 +216,7 @@ class Principal:
             is_decoded: Whether ``commands`` already have the types that ``decode_part`` returns.
             is_second: Whether this is the retry of a write whose identity has changed.
         """
-        acts_for, usage = self._acts_for, self.usage
-        if acts_for is None:
-            identity, quota = self.identity, None if usage is None else usage.quota
-            acts_for = self._acts_for = ActFor(
-                identity.name, identity.generation, self.protocol, self.address, quota
-            )
+        acts_for, usage = self.acts_for, self.usage
         whole = [acts_for, *commands]
         part = encode_part(whole)
         if usage is not None:

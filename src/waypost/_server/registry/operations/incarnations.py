@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.commands import Register, RegisterChecked
 from waypost._server.catalog.instances import INCARNATION_MAX, REQUESTED_MAX, superseded
-from waypost._server.catalog.rows import has_address_of, unpack
+from waypost._server.catalog.rows import Row, has_address_of, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.writes.errors import unwrap
@@ -48,16 +48,22 @@ def with_new_incarnation(
         )
     service = None if given.incarnation else catalog.services.by_name.get(given.service)
     row = None if service is None else service.rows.get(given.id)
-    if row is None or has_address_of(row, given):
-        return command
-    before = unpack(row)
+    return command if row is None or has_address_of(row, given) else moved(catalog, command, row)
+
+
+def moved(
+    catalog: Catalog, command: Register | RegisterChecked, row: Row
+) -> Register | RegisterChecked:
+    """Return ``with_new_incarnation`` for an instance whose current ``row`` has another address."""
+    register = command if isinstance(command, Register) else command.register
+    given, before = register.instance, unpack(row)
     newest = max(catalog.serial, catalog.revision, before.instance.incarnation)
     # If the session differs, the catalog assigns a new incarnation automatically. An explicit
     # incarnation is therefore needed only if the session is unchanged. The incarnation must not
     # exceed INCARNATION_MAX.
     if register.session == before.session and newest < INCARNATION_MAX:
         given = replace(given, incarnation=newest + 1)
-        register = replace(register, instance=given)
+        register = Register(given, register.session, register.health, register.why)
     if isinstance(command, RegisterChecked):
         return RegisterChecked(register, command.checks)
     has_checks = catalog.checks.own((given.service, given.id))

@@ -10,8 +10,6 @@ coroutines of ``NodeRegistry``.
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from secrets import token_hex
-from typing import Final
 
 import msgspec
 
@@ -23,12 +21,9 @@ from waypost._protocol.commands import (
     Command,
     Deregister,
     Detach,
-    Origin,
     Register,
     RegisterChecked,
-    RemoveMachine,
     SetHealth,
-    encode_part,
 )
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
@@ -45,13 +40,13 @@ from waypost._protocol.wire import (
 )
 from waypost._server.catalog.instances import INCARNATION_MAX
 from waypost._server.catalog.permissions import may_request
+from waypost._server.catalog.rows import has_address_of
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
-    PROTOCOL,
     Principal,
     is_allowed,
     require,
@@ -61,9 +56,11 @@ from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.metrics import MetricSources
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.incarnations import (
+    moved,
     validate_incarnation,
     with_new_incarnation,
 )
+from waypost._server.registry.operations.writer import Done, Writer, check_write, write_for
 from waypost._server.registry.rollback import RollbackDetector
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.status import status_of
@@ -90,17 +87,21 @@ from waypost.model import (
     Instance,
     InstanceKey,
     Revision,
+    validate_instance,
+    validate_why,
 )
-from waypost.model._limits import ITEMS_MAX
-
-_LEAVING: Final = frozenset((Deregister, Detach, RemoveMachine))
+from waypost.model._limits import ITEMS_MAX, NUMBER_MAX
 
 
 class Registered(msgspec.Struct, frozen=True, gc=False):
-    """The revision and the incarnation of a new registration."""
+    """The result of a registration."""
 
     revision: Revision
     incarnation: int
+    instance: Instance
+    """The instance that was submitted, with its service name in canonical form."""
+    is_new: bool
+    has_new_address: bool
 
 
 class NodeRegistry:
@@ -122,6 +123,7 @@ class NodeRegistry:
             limits: The limits of each tenant, or None for the defaults.
         """
         self.node = node
+        self._writer = Writer(node)
         self._sites = sites
         self._addresses: Mapping[str, str] = {} if addresses is None else addresses
         self.cluster_version = ClusterVersion(node)
@@ -183,21 +185,40 @@ class NodeRegistry:
             checks: The checks that replace the instance's current checks, or None to keep them.
 
         Returns:
-            The revision and incarnation of the registration.
+            The result of the registration.
+
+        Raises:
+            Invalid: A field of the instance, a check or ``why`` is malformed or too large.
         """
+        node, principal = self.node, PRINCIPAL.get()
+        instance = validate_instance(instance)
+        if why:
+            validate_why(why)
         session = _lease_of(instance.service, instance.id) if ttl_ms else ""
-        plain = Register(instance, session, health, why)
-        register = plain if checks is None else RegisterChecked(plain, checks)
-        require(register)
-        validate_incarnation(self.node.catalog, instance.service, instance.id, instance.incarnation)
-        commands: list[Command] = [with_new_incarnation(self.node.catalog, register)]
-        held = self.node.owned(session)
-        grace_ms = min(suspect_ms or ttl_ms, ttl_ms)
-        if held is not None and (held.ttl_ns, held.grace_ns) == (ttl_ms * 10**6, grace_ms * 10**6):
-            self.node.sessions.renewed(held, self.node.clock())
+        command: Register | RegisterChecked = Register(instance, session, health, why)
+        if checks is not None:
+            command = RegisterChecked(Register(instance, session, health, why), checks)
+            validate_fields(command)
+        if principal is not None:
+            principal.require((command,))
+        service = node.catalog.services.by_name.get(instance.service)
+        row = None if service is None else service.rows.get(instance.id)
+        has_new_address = row is None or not has_address_of(row, instance)
+        if instance.incarnation:
+            validate_incarnation(node.catalog, instance.service, instance.id, instance.incarnation)
+            command = with_new_incarnation(node.catalog, command)
+        elif row is not None and has_new_address:
+            command = moved(node.catalog, command, row)
+        commands: list[Command] = [command]
+        held = node.owned(session) if session else None
+        grace_ms = min(suspect_ms, ttl_ms) or ttl_ms
+        if held is not None and held.ttl_ns == ttl_ms * 10**6 and held.grace_ns == grace_ms * 10**6:
+            node.sessions.renewed(held, node.clock())
         elif session:
-            commands.insert(0, Attach(session, self.node.name, ttl_ms, grace_ms))
-        done = await write_for(self.node, PRINCIPAL.get(), commands)
+            assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
+            # The permission to register with a session includes the permission to attach it.
+            commands.insert(0, Attach(session, node.name, ttl_ms, grace_ms))
+        done = await self._writer.submit(principal, commands)
         # If there are two commands, the first is an Attach. That command creates the session even
         # if the registration is rejected, so always track the session's lease.
         if len(commands) == 2:
@@ -205,7 +226,9 @@ class NodeRegistry:
                 session, Attachment(unwrap(done.outcomes[0])), ttl_ms, grace_ms, None
             )
         try:
-            return Registered(done.revision, unwrap(done.outcomes[-1]))
+            return Registered(
+                done.revision, unwrap(done.outcomes[-1]), instance, row is None, has_new_address
+            )
         # Another node has just expired the session. Stop tracking the session, and retry the
         # registration below.
         except UnknownSession:
@@ -357,7 +380,12 @@ class NodeRegistry:
         Raises:
             Denied: The current principal may not run all of the commands.
         """
-        return await write_for(self.node, PRINCIPAL.get(), commands)
+        return await self.submit(commands)
+
+    def submit(self, commands: list[Command], validated: Command | None = None) -> Done:
+        """Start a ``write``. ``validated`` is a command whose fields are known to be valid."""
+        check_write(principal := PRINCIPAL.get(), commands, validated)
+        return self._writer.submit(principal, commands)
 
     async def write_setting(self, commands: list[Command]) -> Outcomes:
         """Commit commands like ``write``, but send them to the next leader if the leader is lost.
@@ -442,25 +470,6 @@ class NodeRegistry:
         """Return the port of a listener, such as "https", or 0 if that listener is not open."""
         address = self._addresses.get(listener)
         return 0 if address is None else split_host_port(address)[1]
-
-
-async def write_for(
-    node: Node, principal: Principal | None, commands: list[Command], *, is_repeated: bool = False
-) -> Outcomes:
-    """Commit commands for a principal (see ``NodeRegistry.write`` and ``write_setting``)."""
-    if principal is not None:
-        principal.require(commands)
-    for command in commands:
-        validate_fields(command)
-    node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
-    request_id, done = node.awaited.expect()
-    client = token_hex(8) if is_repeated else None
-    if principal is None:
-        origin = Origin(client, request_id) if client else None
-        node.offer(encode_part(commands), node.awaited, request_id, origin, PROTOCOL.get())
-    else:
-        principal.offer(commands, node.awaited, request_id, client, PROTOCOL.get())
-    return await done
 
 
 def _lease_of(service: str, instance_id: str) -> str:

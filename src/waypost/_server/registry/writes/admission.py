@@ -65,12 +65,12 @@ class Admission:
         }
         self.shed: dict[Kind, int] = dict.fromkeys(_SHARE, 0)
 
-    def admit(self, kind: Kind, commands: int, size: int) -> None:
+    def admit(self, kind: Kind, commands: int, size: int, requests: int = 1) -> None:
         """Raise ``Overloaded`` if the pending commands or bytes exceed the limit for ``kind``."""
         commands_max, bytes_max = self._limits[kind]
         if commands < commands_max and size < bytes_max:
             return
-        self.shed[kind] += 1
+        self.shed[kind] += requests
         raise Overloaded(
             f"The node has {commands} pending commands ({size >> 10} KiB), and the limit for "
             f"{kind} requests is {commands_max} ({bytes_max >> 10} KiB). Try again after the "

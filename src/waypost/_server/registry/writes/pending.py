@@ -4,6 +4,7 @@ All writes share one timer, because creating a timer costs more than processing 
 """
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final
 
 from waypost._protocol.commands import Outcome
@@ -16,14 +17,17 @@ WRITE_TIMEOUT_S: Final = 5.0
 The value allows time to wait for a leader and to forward the write to that leader once.
 """
 
+Waiter = tuple["asyncio.Future[Outcomes]", int]
+"""A future, and the number of consecutive commands of a write whose outcomes it receives."""
+
 
 class AwaitedWrites:
-    """Resolves the future of each pending write when the write completes, fails or times out."""
+    """Resolves the futures of each pending write when the write completes, fails or times out."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[int, tuple[float, asyncio.Future[Outcomes]]] = {}
-        """The deadline and future of each write by request id, oldest first."""
+        self._waiting: dict[int, tuple[float, Sequence[Waiter]]] = {}
+        """The deadline and the waiters of each write by request id, oldest first."""
         self._last_request_id = 0
         self._timer: asyncio.TimerHandle | None = None
         self._extended_s = 0.0
@@ -35,24 +39,29 @@ class AwaitedWrites:
         """Postpone the timeouts of all pending writes."""
         self._extended_s += by_s
 
-    def expect(self) -> tuple[int, "asyncio.Future[Outcomes]"]:
-        """Return a new request id and the future that will receive the write's outcomes."""
+    def expect(self, waiters: Sequence[Waiter]) -> int:
+        """Start the timeout of a write, and return its request id."""
         self._last_request_id += 1
-        future: asyncio.Future[Outcomes] = self._loop.create_future()
-        self._waiting[self._last_request_id] = self._now_s() + WRITE_TIMEOUT_S, future
+        self._waiting[self._last_request_id] = self._now_s() + WRITE_TIMEOUT_S, waiters
         if self._timer is None:
             self._timer = self._loop.call_later(WRITE_TIMEOUT_S, self._give_up)
-        return self._last_request_id, future
+        return self._last_request_id
+
+    def forget(self, request_id: int) -> Sequence[Waiter]:
+        """Stop the timeout of a write, and return its waiters unless it has timed out."""
+        return self._waiting.pop(request_id, (0, ()))[1]
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        _, future = self._waiting.pop(request_id, (0, None))
-        if future is not None and not future.done():
-            future.set_result(Outcomes(revision, outcomes))
+        start = 0
+        for future, count in self.forget(request_id):
+            if not future.done():
+                future.set_result(Outcomes(revision, outcomes[start : start + count]))
+            start += count
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        _, future = self._waiting.pop(request_id, (0, None))
-        if future is not None and not future.done():
-            future.set_exception(error)
+        for future, _ in self.forget(request_id):
+            if not future.done():
+                future.set_exception(error)
 
     def _give_up(self) -> None:
         self._timer = None

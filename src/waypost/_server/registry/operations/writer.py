@@ -1,0 +1,190 @@
+"""Submit the writes that tasks wait for, which are those of all APIs except the native one.
+
+An HTTP client sends each registration in a request of its own. The registrations that one sender
+makes in one iteration of the event loop are therefore combined into one write. It is admitted,
+counted toward the limits, encoded and audited once, like the bulk write of a native client.
+
+Combining never changes a result. If a limit is near, or if the whole write is refused, each
+registration is submitted again on its own.
+"""
+
+import asyncio
+from contextvars import Context
+from secrets import token_hex
+from typing import Final
+
+from waypost._protocol.commands import (
+    IDENTITY_CHANGED,
+    ActFor,
+    Attach,
+    Command,
+    Deregister,
+    Detach,
+    Origin,
+    Outcome,
+    PutCheck,
+    PutNode,
+    Refused,
+    Register,
+    RegisterChecked,
+    RemoveMachine,
+    cost_of,
+    decode_part,
+    encode_part,
+)
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.wire import Outcomes
+from waypost._server.registry.auth.limits import Usage
+from waypost._server.registry.auth.principals import PROTOCOL, Principal
+from waypost._server.registry.node import Node
+from waypost._server.registry.writes.replica import BATCH_BYTES_MAX
+from waypost.errors import ReadOnly, WaypostError
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX
+
+_LEAVING: Final = frozenset((Deregister, Detach, RemoveMachine))
+_REGISTERING: Final = frozenset((Attach, Register, RegisterChecked, PutNode, PutCheck))
+_COMBINED_COST_MAX: Final = COMMANDS_PER_WRITE_MAX // 4
+"""The most commands and checks in a combined write, which must fit into an entry with others."""
+_COMBINED_BYTES_MAX: Final = BATCH_BYTES_MAX // 4
+"""The maximum size of a combined write, for the same reason."""
+
+Done = asyncio.Future[Outcomes]
+
+
+def check_write(
+    principal: Principal | None, commands: list[Command], validated: Command | None = None
+) -> None:
+    """Raise ``Denied`` or ``Invalid`` unless a principal may submit the commands.
+
+    ``validated`` is a command whose fields the caller has already checked.
+    """
+    if principal is not None:
+        principal.require(commands)
+    for command in commands:
+        if command is not validated:
+            validate_fields(command)
+
+
+async def write_for(
+    node: Node, principal: Principal | None, commands: list[Command], *, is_repeated: bool = False
+) -> Outcomes:
+    """Check and commit commands for a principal, in a write of their own.
+
+    If ``is_repeated`` is true, the write is sent again after the loss of a leader.
+    """
+    check_write(principal, commands)
+    done: Done = asyncio.get_running_loop().create_future()
+    _submit_alone(
+        node, principal, commands, PROTOCOL.get(), done, token_hex(8) if is_repeated else None
+    )
+    return await done
+
+
+class Writer:
+    """Submits writes to a node in the order in which it receives them from each sender."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._loop = asyncio.get_running_loop()
+        self._open: dict[tuple[ActFor, str], _Combined] = {}
+
+    def submit(self, principal: Principal | None, commands: list[Command]) -> Done:
+        """Submit commands that are valid and authorized, and return a future for their outcomes."""
+        done: Done = self._loop.create_future()
+        if principal is None or not _REGISTERING.issuperset(map(type, commands)):
+            self._flush()
+            _submit_alone(self._node, principal, commands, PROTOCOL.get(), done)
+            return done
+        key = principal.acts_for, PROTOCOL.get()
+        if (combined := self._open.get(key)) is None:
+            if not self._open:
+                self._loop.call_soon(self._flush, context=Context())
+            combined = self._open[key] = _Combined(self._node, principal.usage, *key)
+        combined.members.append((principal, commands, done))
+        return done
+
+    def _flush(self) -> None:
+        batches, self._open = self._open, {}
+        for combined in batches.values():
+            combined.submit()
+
+
+class _Combined:
+    """The registrations of one sender, which own their write until it has an outcome."""
+
+    def __init__(self, node: Node, usage: Usage | None, acts_for: ActFor, protocol: str) -> None:
+        self._node, self._usage, self._acts_for, self._protocol = node, usage, acts_for, protocol
+        self.members: list[tuple[Principal, list[Command], Done]] = []
+        self._size = 0, 0
+        """The number of commands and of bytes that count toward the limits."""
+
+    def submit(self) -> None:
+        node, usage = self._node, self._usage
+        commands = [command for _, own, _ in self.members for command in own]
+        try:
+            part = encode_part([self._acts_for, *commands])
+            decoded = decode_part(part)
+        except Exception:  # noqa: BLE001
+            self._split()  # Only the request with the malformed command must fail.
+            return
+        self._size = len(commands), len(part)
+        is_large = (
+            len(part) > _COMBINED_BYTES_MAX or sum(map(cost_of, commands)) > _COMBINED_COST_MAX
+        )
+        if is_large or (usage is not None and not usage.is_far_from_limits(*self._size)):
+            self._split()
+            return
+        request_id = node.awaited.expect([(done, len(own)) for _, own, done in self.members])
+        try:
+            node.admit("register", len(self.members))
+        except WaypostError as error:
+            node.awaited.failed(request_id, error)
+            return
+        if usage is not None:
+            usage.begin_write(*self._size)
+        node.offer(part, self, request_id, None, self._protocol, decoded)
+
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        self._end()
+        if type(first := outcomes[0]) is not Refused or first.code != IDENTITY_CHANGED:
+            self._node.awaited.completed(request_id, revision, outcomes)
+        elif self._node.awaited.forget(request_id):
+            self._split()
+
+    def failed(self, request_id: int, error: WaypostError) -> None:
+        self._end()
+        # A full disk still accepts a write that only resumes a session.
+        if not isinstance(error, ReadOnly) or len(self.members) == 1:
+            self._node.awaited.failed(request_id, error)
+        elif self._node.awaited.forget(request_id):
+            self._split()
+
+    def _end(self) -> None:
+        if self._usage is not None:
+            self._usage.end_write(*self._size)
+
+    def _split(self) -> None:
+        for principal, commands, done in self.members:
+            try:
+                principal.require(commands)  # Its grants may have changed since the request.
+                _submit_alone(self._node, principal, commands, self._protocol, done)
+            except Exception as error:  # noqa: BLE001
+                if not done.done():
+                    done.set_exception(error)
+
+
+def _submit_alone(
+    node: Node,
+    principal: Principal | None,
+    commands: list[Command],
+    protocol: str,
+    done: Done,
+    client: str | None = None,
+) -> None:
+    node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
+    request_id = node.awaited.expect([(done, len(commands))])
+    if principal is None:
+        origin = Origin(client, request_id) if client else None
+        node.offer(encode_part(commands), node.awaited, request_id, origin, protocol)
+    else:
+        principal.offer(commands, node.awaited, request_id, client, protocol)
