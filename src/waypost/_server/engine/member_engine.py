@@ -92,6 +92,7 @@ class MemberEngine:
         self._last_change = -1
         self._loading: asyncio.Task[None] | None = None
         self._writes_under_way = 0
+        self._status: tuple[object, EngineStatus] | None = None
         self._writable = True
         self._file_loss = ""
         self._is_stopping = False
@@ -130,6 +131,16 @@ class MemberEngine:
     @property
     def status(self) -> EngineStatus:
         status, external = self._driver.status, self._external
+        epoch = status.epoch
+        # Many requests read the status. An external log has no cheap way to tell a change.
+        inputs = epoch, status.leader, status.role, status.released, self._writable, self._failure
+        if external is not None or self._status is None or self._status[0] != inputs:
+            made = self._status_of(status, external)
+            self._status = (inputs, made) if external is None else None
+            return made
+        return self._status[1]
+
+    def _status_of(self, status: MemberStatus, external: ExternalLog | None) -> EngineStatus:
         epoch = status.epoch
         peers = {**epoch.sources, **epoch.members, self._me: Peer(self._name, "")}
         leader = peers.get(status.leader) if external is None else None

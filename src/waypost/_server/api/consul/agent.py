@@ -58,6 +58,7 @@ from waypost._server.api.consul.bodies import (
     CheckForm,
     ServiceForm,
     WantedService,
+    decode,
     inline_checks,
     read_check,
     read_status,
@@ -67,6 +68,8 @@ from waypost._server.api.consul.call import JSON, Call, encode_array, encode_jso
 from waypost._server.api.consul.catalog_view import (
     MAINTENANCE,
     NodesView,
+    hosts_of,
+    known_address,
     may_change,
     precedence,
     put_by_id,
@@ -108,6 +111,7 @@ _MEMBER_ALIVE, _MEMBER_FAILED = 1, 4
 """The values of a member's ``Status`` in Serf, Consul's gossip library."""
 _EPOCH: Final = "1970-01-01T00:00:00Z"
 _CODES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
+_EMPTY: Final = BufferedResponse.of()
 NODE_MAINTENANCE = "_node_maintenance"
 _NO_REASON = (
     "Maintenance mode is enabled for this {}, but no reason was provided. "
@@ -120,19 +124,19 @@ class Agent:
 
     def __init__(self, call: Call) -> None:
         self._call = call
-        self.node, self.namespace = _node_of_call(call), call.namespace
+        self._this_server = here = call.reads.name
+        self.node = _named_node(call) or (here if call.is_local else call.client_address)
+        self.namespace = call.namespace
         self.is_nomad = is_nomad_of(self.node)
         self._servers = call.state.servers()
+        self._server_hosts = hosts_of(tuple(self._servers))
+        self.is_server = self.node in self._server_hosts
+        """True if the Consul node that the request refers to is a registry server."""
 
     @property
     def nodes(self) -> NodesView:
         call = self._call
         return NodesView(call.reads.catalog, self._servers, call.state.datacenter)
-
-    @property
-    def is_server(self) -> bool:
-        """True if the Consul node that the request refers to is a registry server."""
-        return self.node in dict(self._servers)
 
     @property
     def is_registered(self) -> bool:
@@ -143,12 +147,13 @@ class Agent:
     @property
     def address(self) -> str:
         """The node's address from the catalog, or the client's address if the catalog has none."""
-        if self._call.agent is not None:
-            return self._call.agent.address
-        client_address, nodes = self._call.client_address, self.nodes
-        here = nodes.servers.get(self._call.reads.name, "")
-        return nodes.address(
-            self.node, (here if self._call.is_local else client_address) or "127.0.0.1"
+        call, hosts = self._call, self._server_hosts
+        if call.agent is not None:
+            return call.agent.address
+        return (
+            known_address(call.reads.catalog, hosts, self.node)
+            or (hosts.get(self._this_server) if call.is_local else call.client_address)
+            or "127.0.0.1"
         )
 
     async def records(self) -> Iterable[Record]:
@@ -217,7 +222,7 @@ class Agent:
             self._call.reads.catalog.service(service) or {},
             service_id,
             self.node,
-            is_alone=len(self._servers) == 1 and self.node == self._call.reads.name,
+            is_alone=len(self._servers) == 1 and self.node == self._this_server,
         )
 
 
@@ -241,19 +246,14 @@ def instance_id(
 
 def displaced(catalog: CatalogReader, node: str, want: WantedService) -> list[Command]:
     """Return the commands that remove the client's other services with the same id on a node."""
-    return [
-        Deregister(each.instance.service, each.instance.id)
-        for each in services_on(catalog, node, want.service_id, other_than=want.service)
-        if may_change(catalog, each)
-    ]
+    others = services_on(catalog, node, want.service_id, other_than=want.service)
+    if not others:
+        return []
+    return [Deregister(*key_of(each)) for each in others if may_change(catalog, each)]
 
 
 def _is_same_service(instance: Instance, service_id: str, node: str) -> bool:
     return node_of(instance) == node and service_id_of(instance) == service_id
-
-
-def _node_of_call(call: Call) -> str:
-    return _named_node(call) or (call.reads.name if call.is_local else call.client_address)
 
 
 def _named_node(call: Call) -> str:
@@ -499,22 +499,22 @@ async def peers(call: Call) -> BufferedResponse:
 
 async def register_service(call: Call) -> BufferedResponse:
     """Register or replace a service on the node. Existing checks keep their status."""
-    want = wanted(await call.body(ServiceForm), call.namespace)
-    agent = Agent(call)
+    want = wanted(decode(call.request.body or await call.content(), ServiceForm), call.namespace)
+    agent, catalog = Agent(call), call.reads.catalog
     address = agent.address
     instance_id = agent.instance_id(want.service, want.service_id)
     instance = want.instance(instance_id, agent.node, address)
     forms = inline_checks(want.service_id, want.form)
-    own = call.reads.catalog.checks.own((want.service, instance_id))
-    known = {state.check.id: state for state in own}
+    own = catalog.checks.own((want.service, instance_id))
+    known = {state.check.id: state for state in own} if own else {}
     if call.is_remote and not (_named_node(call) or want.form.address or forms or known):
         raise ConsulError(
             400,
             "This service has neither an address nor a check, so only an agent can know where it "
             f"runs and whether it is alive. {USE_AGENT}, or set Address or Check.",
         )
-    commands = [*_node_commands(agent, address), Register(instance)]
-    given = set[str]()
+    commands = [*_node_commands(agent, address), register := Register(instance)]
+    given: set[str] = set()
     for check_id, form in forms:
         name = form.name or f"Service '{want.form.name or want.form.service}' check"
         check = _probed_check(call, agent, form, check_id, name)
@@ -530,12 +530,15 @@ async def register_service(call: Call) -> BufferedResponse:
             DropCheck(want.service, instance_id, "", check_id)
             for check_id in sorted(known.keys() - given)
         ]
-    commands += displaced(call.reads.catalog, agent.node, want)
-    if agent.is_nomad and not call.reads.catalog.shows_checks(want.service):
+    commands += displaced(catalog, agent.node, want)
+    if not agent.is_nomad:
+        await call.write(commands, may_be_gone=True, validated=register)
+        return _EMPTY
+    if not catalog.shows_checks(want.service):
         await call.make_certain()  # Another node may have accepted the removal.
     with restoring(call.features, agent.node, instance):
         await call.write(commands, may_be_gone=True)
-    return BufferedResponse.of()
+    return _EMPTY
 
 
 async def deregister_service(call: Call) -> BufferedResponse:
@@ -552,7 +555,7 @@ async def deregister_service(call: Call) -> BufferedResponse:
             if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
                 commands.append(DropNode(agent.node))
             await call.write(commands, may_be_gone=True)
-    return BufferedResponse.of()
+    return _EMPTY
 
 
 async def service_maintenance(call: Call) -> BufferedResponse:
@@ -569,11 +572,11 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     is_own_machine = "node" not in call.query or call.client_address in own_addresses
     if is_on and overrides.is_from_operator(key, looks_like_provider=is_own_machine):
         await overrides.begin_maintenance(key, reason)
-        return BufferedResponse.of()
+        return _EMPTY
     if is_on:
         check = Check(id=check_id, name="Service Maintenance Mode", kind="manual", notes=reason)
         await call.write([PutCheck(instance.service, instance.id, "", check, "critical")])
-        return BufferedResponse.of()
+        return _EMPTY
     await overrides.end_maintenance(key)
     record = call.reads.record(*key)
     commands: list[Command] = []
@@ -585,7 +588,7 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     if record.health == "draining" and not is_maintenance(record.why):
         commands.append(SetHealth(instance.service, instance.id, "passing"))
     await call.write(commands)
-    return BufferedResponse.of()
+    return _EMPTY
 
 
 async def node_maintenance(call: Call) -> BufferedResponse:
@@ -603,7 +606,7 @@ async def node_maintenance(call: Call) -> BufferedResponse:
         for state in call.reads.catalog.checks.of_node(agent.node)
     ):
         await call.write([DropCheck("", "", agent.node, NODE_MAINTENANCE)])
-    return BufferedResponse.of()
+    return _EMPTY
 
 
 async def _require_record(call: Call, *, is_leaving: bool) -> Record:
@@ -752,7 +755,7 @@ async def register_check(call: Call) -> BufferedResponse:
     commands += put_check(agent.find_own_check(check_id), (service, instance_id, node), check, form)
     with restoring(call.features, agent.node, record.instance) if record else nullcontext():
         await call.write(commands)
-    return BufferedResponse.of()
+    return _EMPTY
 
 
 async def deregister_check(call: Call) -> BufferedResponse:
@@ -760,7 +763,7 @@ async def deregister_check(call: Call) -> BufferedResponse:
     state = await _require_check(call, agent)
     with agent.changing(state):
         await call.write([DropCheck(state.service, state.id, state.node, state.check.id)])
-    return BufferedResponse.of()
+    return _EMPTY
 
 
 async def pass_check(call: Call) -> BufferedResponse:
@@ -817,4 +820,4 @@ async def _report(call: Call, status: CheckStatus, output: str) -> BufferedRespo
         await call.features.checks.report(
             state.service, state.id, state.check.id, status, output, node=state.node
         )
-    return BufferedResponse.of()
+    return _EMPTY

@@ -8,7 +8,7 @@ are ignored, and values of the wrong type are rejected.
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, Final, TypeVar, cast, get_args, get_origin
 
 import msgspec
@@ -35,9 +35,9 @@ from waypost._server.api.consul.names import (
     without_extras,
 )
 from waypost._server.interop.split_meta import NOTE_KEY, own_weights, version_in
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, full_name, service_in
+from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, full_name
 from waypost.errors import Invalid
-from waypost.model import NO_PORT, Instance, ServiceName, validate_instance
+from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
 from waypost.model._limits import (
     CHECK_TTL_MS_MAX,
     CHECK_TTL_MS_MIN,
@@ -52,6 +52,7 @@ _T = TypeVar("_T")
 UINT64_MAX: Final = 2**64 - 1
 """The largest value of Consul's indexes and flags, which are unsigned 64-bit integers."""
 ALIASES: Final = {"args": "scriptargs"}
+_Fold = Callable[[Any], Any]
 Span = str | int | float
 REAP_MS_MIN: Final = 60_000
 """The lower bound for ``DeregisterCriticalServiceAfter``, which is one minute in Consul."""
@@ -85,6 +86,10 @@ _STATUSES: Final[dict[str, CheckStatus]] = {
 }
 _UNSPECIFIED_ADDRESSES: Final = ("0.0.0.0", "::", "[::]")
 _KINDS: Final = ("", "typical")
+_LAYOUTS_MAX: Final = 64
+"""The number of lists of field names that are cached per form. Each client library sends a few."""
+_LAYOUT_CHARS_MAX: Final = 1_024
+"""The total length of the field names in a cached list. The largest form has about 400."""
 
 
 def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed") -> _T:
@@ -107,7 +112,7 @@ def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed"
 # The result is cached, because inspecting the types takes about 100 times longer than converting a
 # body.
 @cache
-def _folder_of(form: Any) -> Callable[[Any], Any]:
+def _folder_of(form: Any) -> _Fold:
     """Return a function that normalizes a JSON value so that it can be converted to ``form``.
 
     The function lowercases field names, removes their underscores, and drops null values.
@@ -119,12 +124,10 @@ def _folder_of(form: Any) -> Callable[[Any], Any]:
     struct: Any = next((each for each in (form, *get_args(form)) if _is_struct(each)), None)
     if struct is None:
         return _identity
-    fields = {each.name: (each.name, _folder_of_field(each)) for each in structs.fields(struct)}
-    fields |= {alias: fields[name] for alias, name in ALIASES.items() if name in fields}
-    return partial(_folded_struct, fields)
+    return _StructFolder(struct).fold
 
 
-def _folder_of_field(field: structs.FieldInfo) -> Callable[[Any], Any]:
+def _folder_of_field(field: structs.FieldInfo) -> _Fold:
     """Return the function for a field, which also limits a list or map of nested values.
 
     Each of those values takes microseconds to process, and a body may have 50,000 of them.
@@ -150,28 +153,45 @@ def _identity(raw: Any) -> Any:
     return raw
 
 
-def _folded_list(fold: Callable[[Any], Any], raw: Any) -> Any:
+def _folded_list(fold: _Fold, raw: Any) -> Any:
     if raw.__class__ is not list or (fold is _identity and None not in raw):
         return raw
     return [fold(each) for each in raw if each is not None]
 
 
-def _folded_dict(fold: Callable[[Any], Any], raw: Any) -> Any:
+def _folded_dict(fold: _Fold, raw: Any) -> Any:
     if raw.__class__ is not dict or (fold is _identity and None not in raw.values()):
         return raw
     return {name: fold(value) for name, value in raw.items() if value is not None}
 
 
-def _folded_struct(fields: dict[str, tuple[str, Callable[[Any], Any]]], raw: Any) -> Any:
-    if raw.__class__ is not dict:
-        return raw
-    found: dict[str, Any] = {}
-    for written, value in raw.items():
-        field = fields.get(written.lower().replace("_", ""))
-        if field is not None and value is not None:
-            name, fold = field
-            found[name] = value if fold is _identity else fold(value)
-    return found
+class _StructFolder:
+    """Folds the field names of the JSON objects for one form."""
+
+    def __init__(self, struct: Any) -> None:
+        self._folders = {each.name: _folder_of_field(each) for each in structs.fields(struct)}
+        self._cached_layout = lru_cache(_LAYOUTS_MAX)(self._layout)
+
+    def fold(self, raw: Any) -> Any:
+        if raw.__class__ is not dict:
+            return raw
+        if None in raw.values():
+            raw = {name: value for name, value in raw.items() if value is not None}
+        layout = self._cached_layout if sum(map(len, raw)) <= _LAYOUT_CHARS_MAX else self._layout
+        names, nested = layout(tuple(raw))
+        found = dict(zip(names, raw.values(), strict=False))
+        for name, fold in nested:
+            found[name] = fold(found[name])
+        return found
+
+    def _layout(self, written: tuple[str, ...]) -> tuple[list[str], list[tuple[str, _Fold]]]:
+        """Return the folded names, and the function for each field that has nested values."""
+        folders = self._folders
+        names = [name.lower().replace("_", "") for name in written]
+        names = [ALIASES[n] if ALIASES.get(n) in folders else n for n in names]
+        return names, [
+            (n, folders[n]) for n in {*names} if folders.get(n, _identity) is not _identity
+        ]
 
 
 def _is_struct(form: Any) -> bool:
@@ -522,6 +542,9 @@ class LocalityForm(msgspec.Struct):
     zone: str = ""
 
 
+_NO_LOCALITY: Final = LocalityForm()
+
+
 class ConnectForm(msgspec.Struct):
     """The service mesh (Consul Connect) settings in a service definition."""
 
@@ -578,22 +601,20 @@ class WantedService(msgspec.Struct, frozen=True):
 
     def instance(self, instance_id: str, node: str, node_address: str) -> Instance:
         """Build the instance to register, or raise ``ConsulError`` if a field is invalid."""
-        form = self.form
-        weights, locality = form.weights, form.locality or LocalityForm()
-        port = self.port
+        form, port = self.form, self.port if self.form.ports else self.form.port
+        weights, locality = form.weights, form.locality or _NO_LOCALITY
+        is_derived = instance_id in (self.service_id, f"{self.service_id}@{node}")
+        tagged = form.taggedaddresses
         extras = Extras(
-            id=""
-            if instance_id in (self.service_id, f"{self.service_id}@{node}")
-            else self.service_id,
+            id="" if is_derived else self.service_id,
             address=form.address if form.address == node_address else "",
             no_port=not port,
             warning=1 if weights is None else weights.warning,
             enable_tag_override=form.enabletagoverride,
             kind=form.kind,
-            tagged={
-                name: ServiceAddress(each.address, each.port)
-                for name, each in form.taggedaddresses.items()
-            },
+            tagged={name: ServiceAddress(each.address, each.port) for name, each in tagged.items()}
+            if tagged
+            else {},
             region=locality.region,
             socket_path=form.socketpath,
         )
@@ -604,10 +625,10 @@ class WantedService(msgspec.Struct, frozen=True):
             port=port or NO_PORT,
             weight=None if weights is None else float(weights.passing),
             zone=locality.zone,
-            version=version_in(form.meta),
+            version=version_in(form.meta) if form.meta else "",
             tags=tuple(form.tags),
-            meta=with_extras(without_extras(form.meta), extras),
-            ports={each.name: each.port for each in form.ports},
+            meta=with_extras(form.meta and without_extras(form.meta), extras),
+            ports={each.name: each.port for each in form.ports} if form.ports else {},
             node=node,
         )
         try:
@@ -643,15 +664,14 @@ def _are_weights(form: ServiceForm) -> bool:
 
 def wanted(form: ServiceForm, namespace: Namespace = NO_NAMESPACE) -> WantedService:
     """Validate a service definition, raising the same errors as Consul where possible."""
-    form = _with_own_weights(form)
+    if form.meta:
+        form = _with_own_weights(form)
     name = form.name or form.service
     if not name:
         raise ConsulError(400, "Missing service name")
     if form.address in _UNSPECIFIED_ADDRESSES:
         raise ConsulError(400, "Invalid service address")
-    connect = form.connect or ConnectForm()
-    is_in_mesh = _has_value(form.proxy) or connect.native or connect.sidecarservice is not None
-    if form.kind not in _KINDS or is_in_mesh:
+    if form.kind not in _KINDS or ((form.proxy or form.connect) and _is_in_mesh(form)):
         raise ConsulError(
             400,
             "Invalid service: Waypost has no service mesh. Proxies, gateways and "
@@ -663,12 +683,18 @@ def wanted(form: ServiceForm, namespace: Namespace = NO_NAMESPACE) -> WantedServ
         )
     if not 0 <= form.port <= 65_535:
         raise ConsulError(400, f"Invalid service: Port {form.port} is not between 0 and 65535.")
-    _check_ports(form)
+    if form.ports:
+        _check_ports(form)
     try:
-        service = service_in(name, namespace)
+        service = validate_service(name := full_name(name, namespace))
     except Invalid as error:
         raise ConsulError(400, f"Invalid service: {error.message}") from None
-    return WantedService(full_name(name, namespace), service, form.id or name, form)
+    return WantedService(name, service, form.id or form.name or form.service, form)
+
+
+def _is_in_mesh(form: ServiceForm) -> bool:
+    connect = form.connect or ConnectForm()
+    return _has_value(form.proxy) or connect.native or connect.sidecarservice is not None
 
 
 def _has_value(value: object) -> bool:
@@ -684,8 +710,6 @@ def _has_value(value: object) -> bool:
 
 
 def _check_ports(form: ServiceForm) -> None:
-    if not form.ports:
-        return
     names = {each.name for each in form.ports if each.name.strip() and each.port > 0}
     defaults = sum(each.default for each in form.ports)
     if len(names) < len(form.ports) or defaults > 1 or not (defaults or form.port):
@@ -698,6 +722,8 @@ def _check_ports(form: ServiceForm) -> None:
 
 def inline_checks(service_id: str, service: ServiceForm) -> list[tuple[str, CheckForm]]:
     """Return the id and the definition of each check in a service's registration."""
+    if not (service.check or service.checks):
+        return []
     forms = [form for form in (service.check, *service.checks) if form and not form.is_empty]
     suffixes = [f":{n}" if len(forms) > 1 else "" for n in range(1, len(forms) + 1)]
     return [

@@ -20,7 +20,7 @@ their own checks under ``/v1/agent``, and would restart a task that fails there.
 import ipaddress
 import uuid
 from collections.abc import Iterable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
@@ -74,6 +74,20 @@ class ServiceEntry(dict[str, Any]):
         self.record = record
 
 
+@lru_cache(1)  # The servers rarely change.
+def hosts_of(servers: tuple[tuple[str, str], ...]) -> Mapping[str, str]:
+    """Return the host of each server by name, given the names and addresses."""
+    return {name: split_host_port(address)[0] for name, address in servers}
+
+
+def known_address(catalog: CatalogReader, server_hosts: Mapping[str, str], name: str) -> str:
+    """Return the address of a registered node, a server or a node named by its IP, or ""."""
+    entry = catalog.nodes.entries.get(name)
+    if entry is not None and entry.address:
+        return entry.address
+    return server_hosts.get(name) or (name if family(name) else "")
+
+
 class NodesView:
     """Renders nodes in Consul's JSON format.
 
@@ -87,7 +101,7 @@ class NodesView:
     ) -> None:
         self._catalog = catalog
         self.datacenter = datacenter
-        self.servers = {name: split_host_port(address)[0] for name, address in servers}
+        self.servers = hosts_of(tuple(servers))
         self._known: dict[tuple[str, str], dict[str, Any]] = {}
 
     def address(self, name: str, otherwise: str = "") -> str:
@@ -98,11 +112,7 @@ class NodesView:
         return self.known_address(name) or otherwise or name
 
     def known_address(self, name: str) -> str:
-        """Return the address of a registered node, a server or a node named by its IP, or ""."""
-        entry = self._catalog.nodes.entries.get(name)
-        if entry is not None and entry.address:
-            return entry.address
-        return self.servers.get(name) or (name if family(name) else "")
+        return known_address(self._catalog, self.servers, name)
 
     def of(self, instance: Instance) -> dict[str, Any]:
         """Render the node that an instance runs on."""
@@ -192,7 +202,8 @@ def services_on(
     There is usually just one, but clients with different tokens may have chosen the same id.
     The instances of the service ``other_than`` are omitted.
     """
-    nodes, found = catalog.nodes, list[Record]()
+    nodes = catalog.nodes
+    found: list[Record] = []
     for instance_id in (qualified_id(service_id, node), service_id):
         for service, _ in nodes.with_id(node, instance_id):
             if service != other_than:

@@ -138,7 +138,8 @@ def node_of(instance: Instance) -> str:
 
 def service_id_of(instance: Instance) -> str:
     """Return an instance's Consul service id, which is unique on its node."""
-    return extras_of(instance).id or instance.id.removesuffix(f"@{instance.node}")
+    own = extras_of(instance).id if KEY in instance.meta else ""
+    return own or instance.id.removesuffix(f"@{instance.node}")
 
 
 def qualified_id(service_id: str, node: str) -> str:

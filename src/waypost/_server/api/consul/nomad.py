@@ -40,7 +40,8 @@ _SERVICE_CLAIM: Final = "nomad_service"
 def is_nomad_of(node: NodeName) -> bool:
     """Return True if the current principal has the ``nomad`` grant for a machine."""
     principal = PRINCIPAL.get()
-    return principal is not None and covers(principal.identity.grants.nomad, node)
+    machines = () if principal is None else principal.identity.grants.nomad
+    return bool(machines) and covers(machines, node)
 
 
 def is_of_job(record: Record) -> bool:

@@ -12,7 +12,7 @@ Source: Consul's documentation of transactions, and ``agent/consul/state/txn`` i
 
 import base64
 import binascii
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, assert_never
 
 import msgspec
@@ -115,7 +115,7 @@ class CheckStep(msgspec.Struct):
 class NodeAddresses:
     """Tracks node addresses while a transaction's operations are parsed in order."""
 
-    def __init__(self, address: Callable[[str], str], servers: dict[str, str]) -> None:
+    def __init__(self, address: Callable[[str], str], servers: Mapping[str, str]) -> None:
         """Create the tracker.
 
         ``address`` looks up a node's address in the catalog. ``servers`` maps the name of each

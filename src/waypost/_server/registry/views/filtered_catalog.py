@@ -80,8 +80,9 @@ class FilteredCatalog:
         return _FilteredServices(self._whole.services)
 
     @property
-    def nodes(self) -> "_FilteredNodes":
-        return _FilteredNodes(self._whole.nodes, self)
+    def nodes(self) -> NodeReader:
+        nodes = self._view.catalog.nodes
+        return nodes if self._shows_all else _FilteredNodes(nodes, self)
 
     @property
     def checks(self) -> "_FilteredChecks":
@@ -128,7 +129,7 @@ class FilteredCatalog:
 
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` if the identity may not resolve a service."""
-        if name != self._last_shown and not self.shows(name):
+        if not (self._shows_all or name == self._last_shown or self.shows(name)):
             raise denied(self.identity, f"resolve {name!r}")
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
@@ -288,12 +289,14 @@ class _FilteredChecks:
     @property
     def nodes(self) -> dict[NodeName, States]:
         found = self._whole.nodes
-        shown = found if self._catalog.shows("") else filter(self._catalog.nodes.has_any, found)
+        each_on = self._catalog.nodes.each_on
+        shown = found if self._catalog.shows("") else (name for name in found if any(each_on(name)))
         return {name: self.of_node(name) for name in shown}
 
     def own(self, key: InstanceKey) -> States:
         self._catalog.require(key[0])
-        return self.shown(self._whole.own(key))
+        states = self._whole.own(key)
+        return states and self.shown(states)
 
     def of_node(self, node: NodeName) -> States:
         return self.shown(self._whole.of_node(node))
