@@ -204,6 +204,9 @@ class NativeWatch:
             self._connection.send(wire.RULES, self._id, wire.encode(sent))
         return len(some) == RULES_PER_FRAME
 
+    def request_sample(self) -> None:
+        self._connection.send(wire.WHICH, self._id)
+
     def send_weights(self, body: bytes) -> None:
         if not self.is_slow:
             self._connection.send(wire.WEIGHTS, self._id, body)
@@ -316,8 +319,7 @@ class NativeWatches:
             self._features.load_rounds.listen(service, native.send_weights)
         if watch.consumer and service:
             name = partial(self.consumer_name, principal, watch.consumer[:CONSUMER_CHARS_MAX])
-            request_sample = partial(self._connection.send, wire.WHICH, watch_id, b"")
-            native.consumer = Consumer(identity_name(principal), name, request_sample)
+            native.consumer = Consumer(identity_name(principal), name, native.request_sample)
             self._node.observers.consumers.add(service, native.consumer)
 
     def _resume_at(self, watch: wire.Watch) -> int:
@@ -356,7 +358,8 @@ class NativeWatches:
                 self._node.observers.consumers.remove(native.watcher.service, native.consumer)
             self._features.load_rounds.forget(native.watcher.service, native.send_weights)
             self._connection.client_info.release_watch(self._usage, native.size)
-            del native.watcher  # The two refer to each other, which would delay freeing them.
+            # Both refer to the watch, and the cycles would delay freeing them.
+            del native.watcher, native.consumer
 
     def seen(self, watch_id: int, revision: int) -> None:
         """Record that the client has applied the watch's updates up to ``revision``."""
