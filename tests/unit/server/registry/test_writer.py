@@ -11,10 +11,11 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow
 from waypost._protocol.commands import Command, Deregister, PutIdentity, Register, RevokeIdentity
 from waypost._protocol.identities import Grants
+from waypost._server.catalog.permissions import OperationDenied
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import OperatorPrincipal, Principal, using_principal
 from waypost._server.registry.writes.errors import unwrap
-from waypost.errors import Denied, Overloaded, Rejected, Unauthenticated
+from waypost.errors import Overloaded, Rejected, Unauthenticated
 from waypost.model import Instance
 
 
@@ -86,7 +87,7 @@ async def test_combined_write_cannot_exceed_the_rate(server: LocalServer) -> Non
     [
         (
             PutIdentity("team", Grants(register=("pay",)), b"", replaces=True),
-            ["Registered", Denied.__name__],
+            ["Registered", OperationDenied.__name__],
         ),
         (RevokeIdentity("team"), [Unauthenticated.__name__] * 2),
     ],
