@@ -117,6 +117,12 @@ class GatheringLog(LeadingLog):
         self.later.append(callback)
         return self
 
+    def cancel(self) -> None:
+        self.later.pop()
+
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        pass
+
     def attach(self, *sessions: str) -> None:
         """Attach sessions in one iteration of the event loop."""
         for session in sessions:
@@ -131,6 +137,7 @@ def test_clients_that_connect_one_by_one_do_not_wait() -> None:
 
     for session in "abc":
         log.attach(session, session)  # The second call stands for the client's first write.
+        log.replica.committed(len(log.appended), *log.appended[-1])
 
     assert (len(log.appended), log.later) == (3, [])
 
@@ -143,7 +150,7 @@ def test_sessions_share_an_entry_while_many_clients_connect() -> None:
     for session in "cdefg":
         log.attach(session)
     assert len(log.appended) == 1
-    log.later.pop()()
+    log.later[0]()
     log.run()
 
     assert len(log.appended) == 2
@@ -159,6 +166,7 @@ def test_other_write_does_not_wait_for_sessions() -> None:
     log.attach("c")
 
     assert len(log.appended) == 2
+    assert len(log.later) == 1  # The earlier timer would end the next wait too soon.
     assert not log.replica.has_open_batch
 
 

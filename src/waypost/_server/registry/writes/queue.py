@@ -25,7 +25,7 @@ from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner, 
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.replica import Owner, Proposal, Replica
 from waypost._server.registry.writes.slow_log import SlowLog
-from waypost._server.runtime.timers import Timers
+from waypost._server.runtime.timers import Timer, Timers
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
 from waypost.errors import Overloaded, Rejected, TimedOut, Unavailable, WaypostError
@@ -35,11 +35,11 @@ RETRY_S: Final = 0.005
 
 The delay is long enough to avoid a busy loop, and short enough to add little latency.
 """
-GATHER_S: Final = 0.025
-"""The time from a batch that attaches several sessions to the next batch that attaches any.
+GATHER_S: Final = 0.05
+"""The shortest time between two batches that attach sessions, while sessions wait for each other.
 
 A log entry costs every node about as much as a TLS handshake, and the handshakes space the clients
-too far apart to share a disk sync. About ten of them arrive in this time.
+too far apart to share a disk sync. Up to 25 of them arrive in this time.
 """
 FORWARDED_BYTES_MAX: Final = 32 << 20
 """The queue size above which the leader rejects forwarded writes.
@@ -75,8 +75,10 @@ class WriteQueue:
         self._is_flush_due = False
         self._is_retry_due = False
         self._is_gathering = False
-        self._gathered: set[str] = set()
-        """Up to two of the sessions that the open batch attaches."""
+        self._gathering_end: Timer | None = None
+        self._latest_session = ""
+        self._is_crowded = False
+        """Whether a session in the open batch has arrived while another write was pending."""
         self._timers = timers
         self.slow_log = SlowLog(clock())
 
@@ -131,8 +133,9 @@ class WriteQueue:
 
     def gather(self, session: str, offer: Callable[[], None]) -> None:
         """Call ``offer``, whose write may wait for other clients that attach their sessions."""
-        if len(self._gathered) < 2:
-            self._gathered.add(session)
+        if session != self._latest_session and self.waiting()[0]:
+            self._is_crowded = True
+        self._latest_session = session
         before = self._is_gathering, self._is_flush_due
         self._is_flush_due = True  # Keep ``offer`` from scheduling a flush.
         try:
@@ -140,6 +143,12 @@ class WriteQueue:
         finally:
             self._is_gathering, self._is_flush_due = before
         self.flush_soon()
+
+    def _start_gathering(self) -> None:
+        if self._gathering_end is not None:
+            self._gathering_end.cancel()
+        self._is_gathering, self._is_crowded = True, False
+        self._gathering_end = self._timers.call_later(GATHER_S, self._stop_gathering)
 
     def _stop_gathering(self) -> None:
         self._is_gathering = False
@@ -172,11 +181,8 @@ class WriteQueue:
             stamp_ms = self.cluster_clock.stamp(self._replica.catalog, self._clock())
             batch_id, payload = self._replica.seal(stamp_ms, self._wall_ms())
             log.append(payload, batch_id)
-        if self._gathered and not (self._replica.has_open_batch or self.forwarding.has_open):
-            if len(self._gathered) > 1:
-                self._is_gathering = True
-                self._timers.call_later(GATHER_S, self._stop_gathering)
-            self._gathered.clear()
+        if self._is_crowded and not (self._replica.has_open_batch or self.forwarding.has_open):
+            self._start_gathering()
 
     def cluster_ms(self, now_ns: int) -> int:
         """Return the current cluster time in milliseconds.
