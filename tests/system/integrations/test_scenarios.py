@@ -232,10 +232,13 @@ async def _grpc_call(
 @pytest.mark.parametrize("name", SCENARIOS)
 async def test_call_by_name_is_at_least_as_good_as_by_address(name: str) -> None:
     scenario = SCENARIOS[name]
+    # Opening a client blocks the servers' loop, which would make the others hedge their calls.
+    all_open = asyncio.Barrier(len(ADAPTERS) * (1 if scenario.recovers else 2))
 
     async def run(adapter: str, *, by_name: bool) -> tuple[str, int]:
         instances = Instances(lambda _, count: scenario.later if count else scenario.first)
         async with client(adapter, instances, scenario, by_name=by_name) as call:
+            await all_open.wait()
             return await call(), instances.requests.total()
 
     async def run_all(*, by_name: bool) -> dict[str, tuple[str, int]]:
