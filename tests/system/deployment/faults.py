@@ -16,6 +16,7 @@ from tests.system.deployment.calls import AGENT_CLIENTS, PYTHON_CLIENTS
 from tests.system.deployment.deployment import (
     AGENTS,
     CLIENTS,
+    LEARNER,
     NODES,
     STABLE_ORDERS,
     TOKEN_LIFETIME_S,
@@ -117,6 +118,18 @@ def leader_paused(d: Deployment) -> Steps:
 def leader_isolated(d: Deployment) -> Steps:
     """Cut the leader off from the other nodes and from etcd. Its clients still reach it."""
     yield from _cut(d, [d.leader], [*NODES, *d.near.storage])
+
+
+@fault(resets_memory=True)
+def learner_killed(d: Deployment) -> Steps:
+    with d.near.nodes[LEARNER].killed():
+        yield
+
+
+@fault(engine="raft")
+def learner_cut_from_leader(d: Deployment) -> Steps:
+    """Leave the learner its links to the followers, from which it can still fetch the log."""
+    yield from _cut(d, [LEARNER], [d.leader])
 
 
 @fault()

@@ -15,6 +15,9 @@ from tests.support.processes import WAYPOST, Result, run_process
 from tests.system.deployment.hosts import Hosts, wait_for
 from tests.system.deployment.plain_consumers import HTTP_PORT, request
 
+_MEMBERS = 3
+"""The number of nodes that vote. Further nodes are learners."""
+
 
 class RaftRegistry:
     """One node on each of some machines, and an operator's actions on them."""
@@ -98,8 +101,13 @@ class RaftRegistry:
 
     def _storage(self, name: str, names: Sequence[str]) -> list[str | Path]:
         """Return the options that select a node's engine."""
-        members = ",".join(f"{each}={self._hosts.ips[each]}:{PORT}" for each in names)
-        return ["--data-dir", self._data(name), "--cluster", members]
+        addresses = {each: f"{self._hosts.ips[each]}:{PORT}" for each in names[:_MEMBERS]}
+        if name in addresses:
+            joining = ["--cluster", ",".join(map("=".join, addresses.items()))]
+        else:
+            joining = ["--learner", "--join", ",".join(addresses.values())]
+            joining += ["--advertise", f"{self._hosts.ips[name]}:{PORT}"]
+        return ["--data-dir", self._data(name), *joining]
 
     def _restore_storage(self) -> list[str]:
         """Replace the data with the backup, and return the options for the first start."""
