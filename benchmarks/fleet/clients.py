@@ -7,7 +7,9 @@ import asyncio
 import contextlib
 import gc
 import logging
+import os
 import sys
+import traceback
 
 import waypost
 from waypost._client.channel import Channel
@@ -17,21 +19,25 @@ from waypost._client.thread import client_loop_of
 
 STARTING_MAX = 20
 """The number of clients that connect at the same time."""
+TIMEOUT_S = 60.0
+"""The time limit for a request. The clients and the nodes compete for the same cores."""
 INSTANCES_PER_SERVICE = 10
 
 
 class Fleet:
     """The clients with the given numbers. Each public method is a command."""
 
-    def __init__(self, stack: contextlib.AsyncExitStack, address: str, numbers: range) -> None:
-        self._stack, self._address, self._numbers = stack, address, numbers
+    def __init__(self, address: str, numbers: range) -> None:
+        self._address, self._numbers = address, numbers
+        self._stack = contextlib.AsyncExitStack()
         self._watches: list[waypost.Watch] = []
         self._writer: waypost.Registry | None = None
         self._changes = self._removed = 0
         self._counting: asyncio.Task[None]
 
     async def _client(self) -> waypost.Registry:
-        return await self._stack.enter_async_context(waypost.connect(self._address, cache_dir=None))
+        client = waypost.connect(self._address, cache_dir=None, timeout=TIMEOUT_S)
+        return await self._stack.enter_async_context(client)
 
     async def _register(self, client: waypost.Registry, service: str, n: int, ttl: int) -> None:
         await client.register(
@@ -86,11 +92,10 @@ class Fleet:
 
 
 async def serve(address: str, numbers: range) -> None:
-    async with contextlib.AsyncExitStack() as stack:
-        fleet = Fleet(stack, address, numbers)
-        print("ready", flush=True)
-        while command := (await asyncio.to_thread(sys.stdin.readline)).strip():
-            print(await getattr(fleet, command)(), flush=True)
+    fleet = Fleet(address, numbers)
+    print("ready", flush=True)
+    while command := (await asyncio.to_thread(sys.stdin.readline)).strip():
+        print(await getattr(fleet, command)(), flush=True)
 
 
 if __name__ == "__main__":
@@ -99,4 +104,8 @@ if __name__ == "__main__":
     # Start the clients on the client thread. From another thread, each of them would wait twice for
     # an iteration of that busy loop, and only one could start at a time.
     _first = open_core(connect_options("static:none=127.0.0.1:1"))
-    client_loop_of(_first).wait(serve(sys.argv[1], range(*map(int, sys.argv[2:]))))
+    try:
+        client_loop_of(_first).wait(serve(sys.argv[1], range(*map(int, sys.argv[2:]))))
+    except Exception:  # noqa: BLE001
+        traceback.print_exc()
+    os._exit(1)  # Closing thousands of clients would take minutes.
