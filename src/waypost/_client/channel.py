@@ -512,7 +512,9 @@ class Channel:
     def _spread(self, fresh: list[Address]) -> None:
         """Switch to each discovered node with probability 1/n, to spread clients over n nodes."""
         index, connection = int(self._random() * len(self._failover.others)), self.connection
-        if index < len(fresh) and connection is not None and not self._leave.done():
+        if connection is None or connection.address in fresh or self._leave.done():
+            return  # The client is already changing nodes, or has done so.
+        if index < len(fresh):
             connection.redirect_address = str(fresh[index])
             self.leave()
 

@@ -12,6 +12,7 @@ This module does no I/O and reads no clock.
 """
 
 import logging
+from collections.abc import Container
 from typing import Final
 
 log = logging.getLogger("waypost.cluster")
@@ -61,6 +62,10 @@ class ClientRebalance:
     def reported(self, address: str, clients: int, now_ns: int) -> None:
         """Record the client count that the node at ``address`` reported."""
         self._reports[address] = clients, now_ns
+
+    def retain(self, addresses: Container[str]) -> None:
+        """Forget the reports of all other nodes, so that no client is sent to a lost node."""
+        self._reports = {at: report for at, report in self._reports.items() if at in addresses}
 
     def due(self, own: int, now_ns: int) -> list[str]:
         """Return a target address for each client that should be moved now.

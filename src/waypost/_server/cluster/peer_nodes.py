@@ -383,6 +383,7 @@ class Cluster:
         """Fail the pending calls and any snapshot transfer to a peer that has disconnected."""
         self.calls.lost(src)
         self._health.peer_left(src)
+        self._rebalance.retain({hello.address for hello in self.peers.present})
         if self._replication is not None:
             self._replication.lost(src)
 

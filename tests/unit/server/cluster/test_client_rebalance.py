@@ -99,6 +99,15 @@ def test_node_without_reports_is_ignored() -> None:
     assert nodes.moved == 0
 
 
+def test_no_client_is_sent_to_a_node_that_has_just_disconnected() -> None:
+    nodes = Nodes(a=100, b=100, c=100)
+    nodes.run(QUIET_S + 5)
+
+    nodes.rebalancers["a"].retain({"b"})
+
+    assert nodes.rebalancers["a"].due(150, (nodes.now_s + 1) * S) == []
+
+
 def test_single_node_keeps_its_clients() -> None:
     single = ClientRebalance()
 
