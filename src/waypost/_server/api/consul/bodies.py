@@ -8,7 +8,7 @@ are ignored, and values of the wrong type are rejected.
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 from typing import Any, Final, TypeVar, cast, get_args, get_origin
 
 import msgspec
@@ -53,6 +53,8 @@ UINT64_MAX: Final = 2**64 - 1
 """The largest value of Consul's indexes and flags, which are unsigned 64-bit integers."""
 ALIASES: Final = {"args": "scriptargs"}
 _Fold = Callable[[Any], Any]
+_Layout = tuple[list[str], list[tuple[str, _Fold]]]
+"""The field that each name in a JSON object sets, and the functions for the nested values."""
 Span = str | int | float
 REAP_MS_MIN: Final = 60_000
 """The lower bound for ``DeregisterCriticalServiceAfter``, which is one minute in Consul."""
@@ -89,7 +91,10 @@ _KINDS: Final = ("", "typical")
 _LAYOUTS_MAX: Final = 64
 """The number of lists of field names that are cached per form. Each client library sends a few."""
 _LAYOUT_CHARS_MAX: Final = 1_024
-"""The total length of the field names in a cached list. The largest form has about 400."""
+"""The length of the ``repr`` of a cached list, which also limits the number of its names.
+
+The largest form needs about 600.
+"""
 
 
 def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed") -> _T:
@@ -170,28 +175,35 @@ class _StructFolder:
 
     def __init__(self, struct: Any) -> None:
         self._folders = {each.name: _folder_of_field(each) for each in structs.fields(struct)}
-        self._cached_layout = lru_cache(_LAYOUTS_MAX)(self._layout)
+        self._fields = {name: name for name in self._folders}
+        self._fields |= {alias: name for alias, name in ALIASES.items() if name in self._folders}
+        self._layouts: dict[tuple[str, ...], _Layout] = {}
 
     def fold(self, raw: Any) -> Any:
         if raw.__class__ is not dict:
             return raw
         if None in raw.values():
             raw = {name: value for name, value in raw.items() if value is not None}
-        layout = self._cached_layout if sum(map(len, raw)) <= _LAYOUT_CHARS_MAX else self._layout
-        names, nested = layout(tuple(raw))
+        names, nested = self._layouts.get(tuple(raw)) or self._layout(tuple(raw))
         found = dict(zip(names, raw.values(), strict=False))
         for name, fold in nested:
             found[name] = fold(found[name])
         return found
 
-    def _layout(self, written: tuple[str, ...]) -> tuple[list[str], list[tuple[str, _Fold]]]:
-        """Return the folded names, and the function for each field that has nested values."""
-        folders = self._folders
-        names = [name.lower().replace("_", "") for name in written]
-        names = [ALIASES[n] if ALIASES.get(n) in folders else n for n in names]
-        return names, [
-            (n, folders[n]) for n in {*names} if folders.get(n, _identity) is not _identity
+    def _layout(self, written: tuple[str, ...]) -> _Layout:
+        """Build a layout, and cache it if it is small. Unknown names set the unused field ""."""
+        names = [self._fields.get(name.lower().replace("_", ""), "") for name in written]
+        used = {*names}
+        nested = [
+            (name, fold)
+            for name, fold in self._folders.items()
+            if fold is not _identity and name in used
         ]
+        if len(repr(written)) <= _LAYOUT_CHARS_MAX:
+            if len(self._layouts) >= _LAYOUTS_MAX:
+                self._layouts.clear()
+            self._layouts[written] = names, nested
+        return names, nested
 
 
 def _is_struct(form: Any) -> bool:
