@@ -15,7 +15,8 @@ from waypost._server.catalog.permissions import OperationDenied
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import OperatorPrincipal, Principal, using_principal
 from waypost._server.registry.writes.errors import unwrap
-from waypost.errors import Overloaded, Rejected, Unauthenticated
+from waypost._server.registry.writes.full_disk import Reserve
+from waypost.errors import Overloaded, ReadOnly, Rejected, Unauthenticated
 from waypost.model import Instance
 
 
@@ -106,8 +107,41 @@ async def test_each_registration_is_authorized_again_after_a_change_of_the_ident
     assert server.node.catalog.service("web") is None
 
 
-async def test_later_write_does_not_overtake_a_registration(server: LocalServer) -> None:
-    with using_principal(await tenant(server, "pay")):
+async def test_full_disk_refuses_each_registration(server: LocalServer) -> None:
+    pay = await tenant(server, "pay")
+    server.node.writes.reserve = Reserve(lambda _: True)
+
+    kinds = await kinds_of([register(server, pay, "pay", number) for number in range(3)])
+
+    assert kinds == [ReadOnly.__name__] * 3
+    assert server.node.catalog.service("pay") is None
+
+
+@pytest.mark.parametrize("limits", [Limits(writes=100)])
+async def test_write_in_the_name_of_a_job_counts_toward_its_sender(server: LocalServer) -> None:
+    job, nomad = await tenant(server, "job"), await tenant(server, "nomad")
+    assert job is not None
+    assert nomad is not None
+    assert nomad.usage is not None
+    server.registry.connection_tracker._ledger.clock = lambda: 0
+    nomad.usage.begin_write(100, 0)
+    senders = job, nomad.acting_as(job.identity)
+
+    kinds = await kinds_of([register(server, who, "job", n) for n, who in enumerate(senders)])
+
+    assert kinds == ["Registered", Overloaded.__name__]
+
+
+@pytest.mark.parametrize("is_changed", [False, True], ids=["same identity", "changed identity"])
+async def test_later_write_does_not_overtake_a_registration(
+    server: LocalServer, is_changed: bool
+) -> None:
+    pay = await tenant(server, "pay")
+    if is_changed:
+        with using_principal(OperatorPrincipal(server.node.writes)):
+            grants = Grants(register=("pay", "web"))
+            await server.registry.write([PutIdentity("pay", grants, b"", replaces=True)])
+    with using_principal(pay):
         first = server.registry.submit([Register(Instance("pay", "1", "127.0.0.1", 9))])
         second = server.registry.submit([Deregister("pay", "1")])
 
@@ -131,3 +165,16 @@ async def test_ended_request_does_not_count_toward_the_connection_limit(
 
     with pytest.raises(Overloaded):
         first.count_toward(pay)
+
+
+@pytest.mark.parametrize("limits", [Limits(connections=1)])
+async def test_ended_request_leaves_room_for_the_next_subject_on_its_connection(
+    server: LocalServer,
+) -> None:
+    tracker = server.registry.connection_tracker
+    connection = tracker.enter("http", "127.0.0.1")
+
+    for account in ("a@guest", "b@guest"):
+        connection.count_toward_account(account)
+        assert connection.usage is tracker.usage_of_account(account)
+        connection.forget()

@@ -53,9 +53,12 @@ class Holder(ABC):
         """The counters that this client's memory counts toward, or None if it has no limits."""
 
     def _count_for(self, usage: Usage | None) -> None:
+        if usage is not self._usage and (usage is None or not self._has_left):
+            self._move_units(usage)
+        # This comes last, so that the connection's own lapsed units cannot cause a refusal.
         self._holdings.lapsed.discard(self)
-        if usage is self._usage or (usage is not None and self._has_left):
-            return
+
+    def _move_units(self, usage: Usage | None) -> None:
         limits = self._holdings.connection_limits(self.protocol)
         if usage is not None:
             for taken, (what, limit) in enumerate(limits):

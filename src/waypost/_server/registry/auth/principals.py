@@ -233,6 +233,23 @@ class Principal:
             origin = Origin(f"{acts_for.name}/{client}{'!' if is_second else ''}", request_id)
         self._writes.offer(part, write, request_id, origin, protocol, whole if is_decoded else None)
 
+    def offer_again(
+        self,
+        commands: list[Command],
+        owner: Owner,
+        request_id: int,
+        client: str | None,
+        protocol: str,
+    ) -> None:
+        """Authorize and queue a write that was refused because its identity had changed."""
+        try:
+            self.refresh()
+            self.require(commands)
+        except WaypostError as error:
+            owner.failed(request_id, error)
+        else:
+            self.offer(commands, owner, request_id, client, protocol, is_second=True)
+
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
 
@@ -304,17 +321,8 @@ class _PrincipalWrite(msgspec.Struct):
         elif self.is_second:
             self.owner.failed(request_id, Denied(first.message))
         else:
-            self._decide_anew(request_id)
-
-    def _decide_anew(self, request_id: int) -> None:
-        try:
-            self.principal.refresh()
-            self.principal.require(self.commands)
-        except WaypostError as error:
-            self.owner.failed(request_id, error)
-        else:
-            self.principal.offer(
-                self.commands, self.owner, request_id, self.client, self.protocol, is_second=True
+            self.principal.offer_again(
+                self.commands, self.owner, request_id, self.client, self.protocol
             )
 
     def failed(self, request_id: int, error: WaypostError) -> None:

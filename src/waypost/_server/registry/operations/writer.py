@@ -86,7 +86,7 @@ class Writer:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
-        self._open: dict[tuple[ActFor, str], _Combined] = {}
+        self._open: dict[tuple[Usage | None, ActFor, str], _Combined] = {}
 
     def submit(self, principal: Principal | None, commands: list[Command]) -> Done:
         """Submit commands that are valid and authorized, and return a future for their outcomes."""
@@ -95,11 +95,11 @@ class Writer:
             self._flush()
             _submit_alone(self._node, principal, commands, PROTOCOL.get(), done)
             return done
-        key = principal.acts_for, PROTOCOL.get()
+        key = principal.usage, principal.acts_for, PROTOCOL.get()
         if (combined := self._open.get(key)) is None:
             if not self._open:
                 self._loop.call_soon(self._flush, context=Context())
-            combined = self._open[key] = _Combined(self._node, principal.usage, *key)
+            combined = self._open[key] = _Combined(self._node, *key)
         combined.members.append((principal, commands, done))
         return done
 
@@ -110,7 +110,7 @@ class Writer:
 
 
 class _Combined:
-    """The registrations of one sender, which own their write until it has an outcome."""
+    """The registrations of one sender, and the ``Owner`` of the write that they share."""
 
     def __init__(self, node: Node, usage: Usage | None, acts_for: ActFor, protocol: str) -> None:
         self._node, self._usage, self._acts_for, self._protocol = node, usage, acts_for, protocol
@@ -146,14 +146,17 @@ class _Combined:
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         self._end()
+        awaited = self._node.awaited
         if type(first := outcomes[0]) is not Refused or first.code != IDENTITY_CHANGED:
-            self._node.awaited.completed(request_id, revision, outcomes)
-        elif self._node.awaited.forget(request_id):
-            self._split()
+            awaited.completed(request_id, revision, outcomes)
+        elif awaited.forget(request_id):
+            for principal, commands, done in self.members:
+                own_id = awaited.expect([(done, len(commands))])
+                principal.offer_again(commands, awaited, own_id, None, self._protocol)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
         self._end()
-        # A full disk still accepts a write that only resumes a session.
+        # A full disk accepts some members on their own, such as a restarted agent's node.
         if not isinstance(error, ReadOnly) or len(self.members) == 1:
             self._node.awaited.failed(request_id, error)
         elif self._node.awaited.forget(request_id):

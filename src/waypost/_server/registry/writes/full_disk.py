@@ -13,7 +13,7 @@ of its tenant's part to the other subjects.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -24,7 +24,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.registry.writes.errors import refusal
 from waypost._server.registry.writes.forwarding import RemoteOwner
-from waypost._server.registry.writes.replica import Item, Replica
+from waypost._server.registry.writes.replica import Item, Proposal, Replica
 from waypost._server.tenants import tenant_of
 
 _ESSENTIAL: Final = (
@@ -80,11 +80,19 @@ class Reserve:
 
     def reject_others(self, replica: Replica) -> None:
         """Fail the writes of the open batch that may not use the reserve, and count the rest."""
-        batch = replica.take_open()
-        items = batch.items
+        accepted: list[Item] = []
         charged: set[_Budget] = set()
+        while replica.has_open_batch:  # The owner of a failed write may offer other writes at once.
+            accepted += self._select(replica.take_open(), replica.catalog, charged)
+        for item in accepted:
+            replica.offer(*item)
+        replica.mark_admitted()
+
+    def _select(self, batch: Proposal, catalog: Catalog, charged: set[_Budget]) -> Iterator[Item]:
+        """Yield the writes that may use the reserve, and fail the others."""
+        items = batch.items
         allowed = [
-            self._admit(item, replica.catalog, charged, is_carried_over=number < batch.admitted)
+            self._admit(item, catalog, charged, is_carried_over=number < batch.admitted)
             for number, item in enumerate(items)
         ]
         # The writes that a follower forwarded together get one response, so they fail together.
@@ -96,10 +104,9 @@ class Reserve:
         for item, is_allowed in zip(items, allowed, strict=True):
             _, _, owner, request_id, _, _ = item
             if is_allowed and not (isinstance(owner, RemoteOwner) and owner in failing):
-                replica.offer(*item)
+                yield item
             else:
                 owner.failed(request_id, refusal(None, is_writable=False, is_in_doubt=False))
-        replica.mark_admitted()
 
     def _admit(
         self, item: Item, catalog: Catalog, charged: set[_Budget], *, is_carried_over: bool
