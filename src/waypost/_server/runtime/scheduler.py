@@ -131,7 +131,11 @@ class Scheduler:
     def _run_together(self) -> None:
         callbacks, self._together = self._together, []
         for callback in callbacks:
-            callback()
+            try:
+                callback()
+            except Exception as error:  # noqa: BLE001 - the other callbacks must still run
+                context = {"message": f"Exception in callback {callback!r}", "exception": error}
+                asyncio.get_running_loop().call_exception_handler(context)
 
     def run(self, steps: Iterator[None], account: str = "") -> None:
         """Exhaust a generator that yields before each step, starting now if there is time."""

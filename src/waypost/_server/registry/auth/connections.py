@@ -15,6 +15,7 @@ In mixed mode, ``access_warnings`` records which clients would be locked out by 
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Final, cast
 from weakref import WeakValueDictionary
 
@@ -34,6 +35,8 @@ from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Unauthenticated, WaypostError
 
 NATIVE: Final = "native"
+_recent_sha256_of: Final = lru_cache(64)(sha256_of)
+"""Hashes the tokens of deferred requests. A busy node defers many requests of few identities."""
 
 
 class ClientInfo(Holder):
@@ -328,7 +331,7 @@ class ConnectionTracker(Holdings):
         """Return the scheduler's account for a request that is not yet authenticated."""
         if self._node is None or not (identities := self._node.catalog.identities).is_enforced:
             return ""
-        name = token and identities.by_token_hash.get(sha256_of(token))
+        name = token and identities.by_token_hash.get(_recent_sha256_of(token))
         return name or account_at(self.network_of(address))
 
     def usage_of_account(self, account: str) -> Usage:
