@@ -1,8 +1,8 @@
 """Measure the CPU time and memory that each kind of work costs a secured node.
 
-docs/explanation/performance.md is based on these figures. Each part starts with a new node.
-Requests are sent one at a time, which is their most expensive form, because they share neither a
-wake-up nor a disk sync.
+docs/explanation/performance.md is based on these figures, and on those of the fleet benchmark.
+Each part starts with a new node. Requests are sent one at a time, which is their most expensive
+form, because they share neither a wake-up nor a disk sync.
 """
 
 import asyncio
@@ -20,7 +20,6 @@ import waypost
 from benchmarks import checks
 from benchmarks.deployed import servers
 from benchmarks.deployed.servers import INSTANCE, Server
-from benchmarks.idle import SECONDS as IDLE_S
 from benchmarks.idle import processor_ns
 from benchmarks.servers import PYTHON
 from waypost._server.transport.fd_limits import raise_files_max
@@ -30,7 +29,6 @@ REQUESTS = 1_000
 CLIENTS = 1_000
 WATCHES = 10
 """The number of watches per client."""
-CHANGES = 30
 CHECKS = 4_000
 CHECK_INTERVAL_S = 10
 _BATCH = 500
@@ -91,28 +89,19 @@ def _requests() -> None:
             repeat("GET", "orders")
 
 
-async def _clients(server: Server) -> None:
+async def _watches(server: Server) -> None:
     (pid,) = server.pids
     async with contextlib.AsyncExitStack() as stack:
         clients = []
-        with _cost("a client that connects and registers", pid, CLIENTS, shows_memory=True):
-            for number in range(CLIENTS):
-                client = waypost.connect(server.connection_string, cache_dir=None)
-                clients.append(await stack.enter_async_context(client))
-                await clients[-1].register(f"s{number % 100}", id=f"i{number}", port=1)
+        for number in range(CLIENTS):
+            client = waypost.connect(server.connection_string, cache_dir=None)
+            clients.append(await stack.enter_async_context(client))
+            await clients[-1].register(f"s{number % 100}", id=f"i{number}", port=1)
         with _cost("a watch of ten instances, opened", pid, CLIENTS * WATCHES, shows_memory=True):
             for client in clients:
                 names = ["orders", *(f"s{number}" for number in range(1, WATCHES))]
                 watches = [await stack.enter_async_context(client.watch(name)) for name in names]
                 await asyncio.gather(*(watch.ready() for watch in watches))
-        await asyncio.sleep(3)  # Wait for the last address tests.
-        with _cost("an idle client, per second", pid, CLIENTS * IDLE_S):
-            await asyncio.sleep(IDLE_S)
-        with _cost("a change, per watcher", pid, CLIENTS * CHANGES):
-            for port in range(CHANGES):
-                path = "/api/v1/services/orders/instances/i0"
-                server.endpoint.request("PUT", path, INSTANCE % (100 + port))
-                await asyncio.sleep(0.2)
 
 
 def _checks() -> None:
@@ -144,5 +133,5 @@ def main() -> None:
     _instances("an instance with its own lease", 600)
     _requests()
     with servers.waypost(PYTHON, 1) as server:
-        uvloop.run(_clients(server))
+        uvloop.run(_watches(server))
     _checks()
