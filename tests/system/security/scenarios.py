@@ -159,7 +159,7 @@ def by_secret_file(m: TappedMachines) -> None:
         def states(check: str, connection_string: str = connection_string) -> list[str]:
             findings = m.cli.run("doctor", server=connection_string).json["findings"]
             by_check = {each["check"]: each["state"] for each in findings}
-            return [by_check[f"{check} of {name}"] for name in "abc"]
+            return [by_check.get(f"{check} of {name}", "missing") for name in "abc"]
 
         assert states("clock") == ["bad", "good", "bad"]
         # The nodes date their certificates by the median clock, which is correct.

@@ -219,7 +219,7 @@ async def test_response_to_an_unread_body_announces_the_close(
 async def test_request_ends_with_the_last_byte_of_its_response() -> None:
     connection = Mock(is_stopping=False, drained=AsyncMock())
     head = RequestHead("GET", "/", b"/", b"", {})
-    request = Request(connection, HttpClient(address="", info=Mock()), head)
+    request = Request.of(connection, HttpClient(address="", info=Mock()), head)
 
     await ChunkedResponse([bytes(CHUNK_BYTES)] * 2, b"text/plain").send(request)
 

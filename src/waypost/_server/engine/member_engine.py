@@ -132,7 +132,7 @@ class MemberEngine:
     def status(self) -> EngineStatus:
         status, external = self._driver.status, self._external
         epoch = status.epoch
-        # Many requests read the status. An external log has no cheap way to tell a change.
+        # Many requests read the status. Changes of an external log are costly to detect.
         inputs = epoch, status.leader, status.role, status.released, self._writable, self._failure
         if external is not None or self._status is None or self._status[0] != inputs:
             made = self._status_of(status, external)

@@ -10,7 +10,8 @@ request. A client that stops reading only delays its own responses.
 
 A proxy or an agent may send the requests of different tenants on one connection. A connection
 therefore counts toward a principal only from a request's authentication until its response has been
-sent. While it waits for its client at any other time, it is *idle*, and may be closed to make room.
+sent (but see ``Holdings.lapsed``). While it waits for its client at any other time, it is *idle*,
+and may be closed to make room.
 """
 
 import asyncio

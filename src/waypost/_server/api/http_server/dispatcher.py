@@ -34,7 +34,7 @@ The cache is cleared when it is full, so memory use does not grow with the numbe
 
 
 class _Access(msgspec.Struct, frozen=True):
-    """Everything that follows from the credentials of a request."""
+    """The result of authenticating a request."""
 
     principal: Principal | None
     grants: Grants | None

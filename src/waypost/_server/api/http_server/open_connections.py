@@ -68,7 +68,7 @@ class HttpConnections:
         self.changed: set[Closable] = set()
         """The connections whose state has changed since ``_idle`` was updated.
 
-        Every request changes the order, but only a new connection needs it.
+        Every request changes the order, but only ``make_room`` reads the order.
         """
         self.repeated = RepeatedRequests()
         self.is_closing = False

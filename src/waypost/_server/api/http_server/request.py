@@ -46,7 +46,7 @@ class HttpClient(msgspec.Struct, kw_only=True):
     is_forwarded: bool = False
     """True if this is a copy for one request from a trusted proxy."""
     cached: tuple[object, Any] = None, None
-    """The latest valid credentials, and what follows from them. See ``ApiDispatcher``."""
+    """The latest valid credentials, and their authentication result. See ``ApiDispatcher``."""
 
 
 class RequestHead(msgspec.Struct, frozen=True, gc=False):

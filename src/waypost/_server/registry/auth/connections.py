@@ -123,7 +123,7 @@ class ClientInfo(Holder):
         self._move_held(self.usage)
 
     def forget(self) -> None:
-        """Stop counting the connection toward anyone, because its next user may be another."""
+        """Drop the principal, because the next request may have another. See ``lapsed``."""
         if self.insecure_reason:
             self._all.warnings.remember(self)
         if self._usage is not None:
