@@ -92,7 +92,7 @@ class ClientSession:
         self._lease_ms: tuple[int, int] | None = None
         """The session's TTL and grace period, or None until an instance with a TTL is registered.
         """
-        self._requested_ms = self._lease_ms
+        self._requested_ms: tuple[int, int] | None = None
         """The TTL and grace period of the latest ATTACH request."""
         self._is_attached = False
         self._attach_denial: Denied | None = None

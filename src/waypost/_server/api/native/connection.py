@@ -59,7 +59,6 @@ class NativeConnection(FramedConnection):
         "_reader",
         "_registry",
         "_unfinished_bytes",
-        "addresses",
         "handler",
         "is_going_away",
     )
@@ -84,8 +83,6 @@ class NativeConnection(FramedConnection):
         self._opened_ns = self.last_contact_ns
         self._is_leaving = False
         self.is_going_away = False
-        self.addresses: tuple[str, ...] = ()
-        """The addresses of the nodes that the client has received."""
         self.handler = RequestHandler(self, node, features, agent_apis)
 
     # asyncio callbacks

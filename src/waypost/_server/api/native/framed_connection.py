@@ -62,6 +62,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         "_scheduler",
         "_unsent",
         "_writes_in_flight",
+        "addresses",
         "client_info",
         "echoed",
         "is_slow",
@@ -96,6 +97,8 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.last_contact_ns = clock()
         self.echoed = 0
         """The most recent nonzero ping id that the client returned in a PONG frame."""
+        self.addresses: tuple[str, ...] = ()
+        """The addresses of the nodes that the client has received."""
 
     @abstractmethod
     def _take(self, frames: list[Frame]) -> None:
