@@ -91,10 +91,26 @@ def test_leader_stall_does_not_count_toward_leases() -> None:
     leader = Leader()
     leader.attach("s", "b", 2_000)
     leader.lost_nodes.begin(0)
-    leader.lost_nodes.stalled(60 * S)
+    leader.lost_nodes.stalled(60 * S, 60 * S)
 
     leader.run(60, 61.9)
     assert leader.expired == []
+
+
+def test_stalls_of_a_long_serving_leader_do_not_count_toward_leases() -> None:
+    leader = Leader()
+    leader.attach("s", "b", 10_000)
+    leader.lost_nodes.begin(0)
+    leader.last_contact["b"] = 100 * S
+
+    for second in range(101, 109):
+        leader.lost_nodes.stalled(S, second * S)
+        leader.run(second, second)
+
+    leader.run(108, 117.9)
+    assert leader.expired == []
+    leader.run(118, 118.5)
+    assert ("s", 1) in leader.expired
 
 
 def test_uncommitted_expiry_is_proposed_again() -> None:

@@ -128,7 +128,7 @@ class Liveness:
         # messages. Postpone redirecting clients, so that the node can read those messages first.
         self._moved_ns = max(self._moved_ns, now_ns)
         self.sessions.stalled(for_ns, now_ns)
-        self._lost_nodes.stalled(for_ns)
+        self._lost_nodes.stalled(for_ns, now_ns)
 
     def tick(self, now_ns: int) -> None:
         """Check the leases and, on the leader, propose any due evictions and token expirations."""

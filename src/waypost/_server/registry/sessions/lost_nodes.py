@@ -120,6 +120,8 @@ class LostNodes:
         self._owners = owners
         self._propose = propose
         self._since_ns = 0
+        self._extended_ns: dict[str, int] = {}
+        """Each node's last contact before the latest stall, plus the length of the stalls since."""
         self._looked_ns = 0
         self._lost: dict[str, _Lost] = {}
         self._migrations: dict[str, _Migration] = {}
@@ -130,10 +132,16 @@ class LostNodes:
         self._lost.clear()
         self._migrations.clear()
 
-    def stalled(self, for_ns: int) -> None:
+    def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend all timeouts by the time for which the event loop was blocked."""
-        self._since_ns += for_ns
+        self._extended_ns = {
+            name: min(now_ns, self._silent_since_ns(name) + for_ns) for name in self._owners.names()
+        }
         self._lost.clear()
+
+    def _silent_since_ns(self, name: str) -> int:
+        last_contact_ns = self._owners.last_contact_ns(name)
+        return max(last_contact_ns, self._since_ns, self._extended_ns.get(name, 0))
 
     def tick(self, now_ns: int) -> None:
         """Expire each session whose node has been unreachable for a full lease duration."""
@@ -143,7 +151,7 @@ class LostNodes:
         for name in list(self._owners.names()):
             if name == self._me:
                 continue
-            last_contact_ns = max(self._owners.last_contact_ns(name), self._since_ns)
+            last_contact_ns = self._silent_since_ns(name)
             if now_ns - last_contact_ns < SILENT_NS:
                 self._lost.pop(name, None)
                 self._migrations.pop(name, None)
