@@ -42,14 +42,9 @@ The delay gives the handshakes time to run.
 _CPU_SHARE: Final = 1 / 3
 """The share of the time that handshakes may use. The rest is for the clients that are connected."""
 BEGIN_S: Final = 5.0
-"""The timeout for the ClientHello.
+"""The timeout for the ClientHello, and for the TLS handshake once it has started.
 
 Without a timeout, idle clients could fill up the queue of pending connections.
-"""
-_HANDSHAKE_S: Final = 2 * BEGIN_S
-"""The timeout for a TLS handshake that has started.
-
-A Python client ends the handshake only with its first request, so the time allows for both.
 """
 QUEUED_S: Final = 30.0
 """The longest wait for a turn in the handshake queue.
@@ -268,7 +263,7 @@ class TlsListener:
                 self._make_protocol,
                 socket.socket(fileno=client.detach()),  # The transport now owns the socket.
                 ssl=context,
-                ssl_handshake_timeout=None if context is None else _HANDSHAKE_S,
+                ssl_handshake_timeout=None if context is None else BEGIN_S,
             )
         except OSError as error:
             log.debug("Connection setup failed: %s", error)
