@@ -1,5 +1,6 @@
 """A secured cluster grows by learners, which hold clients as the members do."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from waypost._protocol import wire
 from waypost._server.cluster import peer_nodes
 from waypost._server.cluster.learners import NEAR_NS
 from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import PeerLink, Peers
 
 
@@ -97,6 +99,28 @@ async def test_drain_names_a_crashed_learner_but_not_a_stopped_one(cluster: Clus
         return (await node.peers.all_seen("orders", 0, 1_000)).unreached == ("d",)
 
     await wait_until(names_only_the_crashed)
+
+
+async def test_drain_names_a_learner_that_only_other_members_reach(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = "c" if await cluster.leader() == "b" else "b"
+    links, node = links_of(cluster, name), cluster.up[name].node
+    accept = links.accept
+
+    def accept_members(transport: asyncio.Transport, body: bytes) -> None:
+        if peer_frames.decode_peer_hello(body).name == "d":
+            transport.abort()
+        else:
+            accept(transport, body)
+
+    monkeypatch.setattr(links, "accept", accept_members)
+    await add_learners(cluster, "d")
+
+    async def names_the_learner() -> bool:
+        return (await node.peers.all_seen("orders", 0, 1_000)).unreached == ("d",)
+
+    await wait_until(names_the_learner)
 
 
 async def test_learner_renews_a_lease_that_another_learner_owns(cluster: Cluster) -> None:

@@ -49,7 +49,7 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     echo_ns: int
     """The ``sent_ns`` of the recipient's latest report plus the time since its arrival, or 0."""
     learners: dict[int, tuple[str, str]]
-    """From a member to a learner, the name and address of each connected learner."""
+    """From a member, the name and address of each learner that is connected to it."""
 
 
 _decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
@@ -119,7 +119,7 @@ class PeerHealth:
         durable = engine.member_status.durable
         wall_ms = self._node.wall_ms()
         now_ns, members, offset_ns = self._clock(), engine.members, self._offsets_ns.get(nid)
-        introduced = self._peers.present if self._me in members and nid not in members else ()
+        introduced = self._peers.present if self._me in members else ()
         report = HealthReport(
             engine.applied,
             durable,
@@ -142,7 +142,7 @@ class PeerHealth:
         self.round_trips_ns.pop(nid, None)
 
     def introduced(self) -> dict[int, Peer]:
-        """Return the other learners that the members have reported to this learner."""
+        """Return the learners that the other members have reported to this node."""
         reports = (report for _, report in self._reports.values())
         return {nid: Peer(*each) for report in reports for nid, each in report.learners.items()}
 

@@ -117,7 +117,9 @@ class Cluster:
         self._start(self.membership.keep_addresses(), "member address recorder")
 
     def _reconnect(self) -> None:
-        address_of, peers = self._search.address_of, self._health.introduced() | self._engine.peers
+        address_of, peers = self._search.address_of, self._engine.peers
+        if self._me.nid not in self._engine.members:  # A member waits for the learners to connect.
+            peers = self._health.introduced() | peers
         self.peers.want({nid: address_of(nid, peer.address) for nid, peer in peers.items()})
 
     def _start(self, work: Coroutine[object, None, None], name: str) -> None:
