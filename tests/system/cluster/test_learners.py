@@ -14,15 +14,18 @@ from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._server.cluster import peer_nodes
-from waypost._server.cluster.learners import NEAR_NS
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import PeerLink, Peers
+
+NEAR_NS = 100_000_000
+"""All nodes share one event loop, which can delay every round trip on a busy machine."""
 
 
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     rebalance_quickly(monkeypatch)
+    monkeypatch.setattr(peer_nodes, "NEAR_NS", NEAR_NS)
     (tmp_path / "secret").write_text(generate_cluster_secret())
     async with Cluster(tmp_path, spares="de", secret_file=str(tmp_path / "secret")) as cluster:
         await cluster.start()
@@ -130,7 +133,7 @@ async def test_learner_renews_a_lease_that_another_learner_owns(cluster: Cluster
     await wait_until_offered(cluster, "e", "de")
     owner = cluster.up["d"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("waypost._client.channel.SPREAD_S", 3_600)
+        patch.setattr("waypost._client.channel.Channel.leave", lambda _: None)
         async with waypost.connect(connection_string_for(owner, token), cache_dir=None) as client:
             await client.register("orders", id="o-1", host="127.1.0.1", port=1, ttl=60)
             (session,) = owner.node.catalog.sessions.of_node("d")

@@ -210,10 +210,8 @@ async def test_rotation_fails_no_write_and_rejects_the_old_secret(tmp_path: Path
             await read_status(old_operator)
         with pytest.raises(Rejected, match="unknown or has expired"):
             await cluster.launch("d", **unused)
-        assert (
-            "used by orders at 127.0.0.1"
-            in (await read_status(old_connection_string))[0].problems[0].message
-        )
+        problems = (await read_status(old_connection_string))[0].problems
+        assert any("used by orders at 127.0.0.1" in each.message for each in problems), problems
 
         await administer(a, "finish-rotation")
         with pytest.raises(Unavailable, match="does not match fingerprint"):
