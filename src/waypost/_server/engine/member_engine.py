@@ -202,11 +202,12 @@ class MemberEngine:
     @property
     def fresh_ns(self) -> int:
         """The latest clock time at which this node is known to have been up to date."""
-        if self._external is not None:
-            return self._external.fresh_ns
-        now = self._time.clock()
-        if self._fresh_ns != FOREVER and now - self._fresh_at_ns > FRESHNESS_CACHE_NS:
-            self._fresh_ns, self._fresh_at_ns = self._member.fresh, now
+        if self._external_logs is not None and (external := self._external) is not None:
+            return external.fresh_ns
+        if self._fresh_ns != FOREVER:
+            now = self._time.clock()
+            if now - self._fresh_at_ns > FRESHNESS_CACHE_NS:
+                self._fresh_ns, self._fresh_at_ns = self._member.fresh, now
         return self._fresh_ns
 
     @property

@@ -123,19 +123,19 @@ class Scheduler:
             self.defer(callback, priority)
 
     def call_together(self, callback: Callback) -> None:
-        """Run a short callback in the next iteration, which is cheaper than ``call_soon``."""
+        """Run a short callback in a batch with others, at the latest in the next iteration."""
         if not self._together:
             asyncio.get_running_loop().call_soon(self._run_together, context=Context())
         self._together.append(callback)
 
     def _run_together(self) -> None:
-        callbacks, self._together = self._together, []
-        for callback in callbacks:
+        for callback in self._together:  # A callback may append others.
             try:
                 callback()
             except Exception as error:  # noqa: BLE001 - the other callbacks must still run
                 context = {"message": f"Exception in callback {callback!r}", "exception": error}
                 asyncio.get_running_loop().call_exception_handler(context)
+        self._together.clear()
 
     def run(self, steps: Iterator[None], account: str = "") -> None:
         """Exhaust a generator that yields before each step, starting now if there is time."""

@@ -70,8 +70,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         """
         path = request.path
         if (
-            request.method != "GET"
-            or not path.startswith(_HEALTH_PREFIX)
+            not path.startswith(_HEALTH_PREFIX)
             or (is_passing := _PLAIN.get(request.query_string)) is None
         ):
             return None

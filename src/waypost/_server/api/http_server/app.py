@@ -126,8 +126,8 @@ class HttpApi(ABC, Generic[_Route]):
     def at_once(self, request: Request) -> AtOnce:  # noqa: ARG002
         """Try to handle a request synchronously, without creating a task.
 
-        This method is only called for requests without a body. Return None if the request needs the
-        regular asynchronous handler.
+        This method is only called for GET requests without a body. Return None if the request needs
+        the regular asynchronous handler.
         """
         return None
 

@@ -123,6 +123,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._operator, self._agent = operator, agent
         self._client: HttpClient
+        self._peer: tuple[str, bool]
         self._network = ""
         self._waiting_account = ""
         """The account in whose turn the connection was last deferred."""
@@ -159,6 +160,7 @@ class HttpConnection(asyncio.Protocol):
             operator=self._operator,
             agent=self._agent,
         )
+        self._peer = client_info.address, client_info.is_exposed
         client_info.refuse = self._refuse_input
         self._network = self._dispatcher.connection_tracker.network_of(client_info.address)
         # A tunnel has been admitted before its handshake was confirmed.
@@ -270,11 +272,9 @@ class HttpConnection(asyncio.Protocol):
 
     def _forget_user(self) -> None:
         """Drop the principal and the forwarded address of the request that has ended."""
-        client = self._client
-        info = client.info
+        info = self._client.info
         info.forget()
-        info.address = client.address
-        info.is_exposed = client.is_exposed
+        info.address, info.is_exposed = self._peer
         self.note_activity()
 
     def abort(self) -> None:
@@ -308,18 +308,18 @@ class HttpConnection(asyncio.Protocol):
     def _take_arrived(self) -> None:
         data, self._arrived = self._arrived, b""
         try:
-            if data:
-                self._take(data)
+            is_next = len(data) <= _PARSED_AT_ONCE and not self._unparsed
+            if data and (self._is_discarding or (is_next and self._scheduler.has_time())):
+                self._parse(data)
+            elif data:
+                self._parse_later(data)
         except Exception:
             self.abort()  # The transport would do this if it had called the method.
             raise
 
-    def _take(self, data: bytes) -> None:
+    def _parse_later(self, data: bytes) -> None:
         if self._unparsed:
             self.pause_reading()
-        elif self._is_discarding or (len(data) <= _PARSED_AT_ONCE and self._scheduler.has_time()):
-            self._parse(data)
-            return
         for at in range(0, len(data), _PARSED_AT_ONCE):
             self._unparsed.append(data[at : at + _PARSED_AT_ONCE])
         if not (self._parser.is_in_request or self._requests or self._is_deferred):
@@ -584,19 +584,20 @@ class HttpConnection(asyncio.Protocol):
     # Responses
 
     def write(self, parts: list[bytes]) -> None:
-        """Send data. With TLS, a small and immediate response waits for the next iteration.
+        """Send data. With TLS, a small and immediate response waits for those of others.
 
         Encrypting and sending such responses together saves about a fifth of their CPU time.
         """
-        if not (self._outbox or (self._is_processing and self._scheme == "https")):
+        if self._outbox:
+            self._outbox += b"".join(parts)
+        elif self._is_processing and self._scheme == "https":
+            self._outbox = b"".join(parts)
+            self._scheduler.call_together(self.flush)
+        else:
             self._send(parts)
             return
-        is_scheduled = bool(self._outbox)
-        self._outbox += b"".join(parts)
         if len(self._outbox) > _OUTBOX_BYTES_MAX:
             self.flush()
-        elif not is_scheduled:
-            self._scheduler.call_together(self.flush)
 
     def flush(self) -> None:
         """Send the data that ``write`` has buffered."""

@@ -6,7 +6,7 @@ request. Only bytes that the parser has accepted are cached. Anything unusual go
 """
 
 import re
-from typing import Final
+from typing import Final, TypeVar
 
 from waypost._server.api.http_server.request import RequestHead
 from waypost.model._limits import HEADER_FIELDS_MAX
@@ -14,13 +14,14 @@ from waypost.model._limits import HEADER_FIELDS_MAX
 REPEATED_BYTES_MAX: Final = 1_024
 """The maximum size of a head that may be cached.
 
-The heads of API clients are short. With this limit, the keys of a full table take at most 1 MiB.
+The heads of API clients are short. With this limit, the keys of a full table take less than 2 MiB.
 """
 _REPEATED_MAX: Final = 1_024
 """The maximum number of entries in each table.
 
 Clients can send any number of different requests, so a table is cleared when it is full.
 """
+_T = TypeVar("_T")
 _HEAD_END: Final = b"\r\n\r\n"
 _match_line: Final = re.compile(
     rb"(GET|PUT|POST|DELETE) (/[A-Za-z0-9/._~:@-]{0,512})(?:\?([A-Za-z0-9=&._-]{1,128}))? HTTP/1\.1"
@@ -60,8 +61,8 @@ class RepeatedRequests:
             known.keeps,
             True,
         )
-        if method == b"GET":
-            self.keep(data, head)
+        if not body:
+            _put(self._by_request, data, head)
         return head, body
 
     def keep(self, data: bytes, head: RequestHead) -> None:
@@ -69,12 +70,15 @@ class RepeatedRequests:
         start, end, rest = data.partition(_HEAD_END)
         if not end or len(start) > REPEATED_BYTES_MAX or head.header_count > HEADER_FIELDS_MAX:
             return
-        for table in (self._by_request, self._by_headers):
-            if len(table) >= _REPEATED_MAX:
-                table.clear()
         if not (rest or head.has_body):
-            self._by_request[data] = head
+            _put(self._by_request, data, head)
         line, _, headers = start.partition(b"\r\n")
         length = head.headers.get("content-length", "0")
         if _match_line(line) and length.isdecimal() and "transfer-encoding" not in head.headers:
-            self._by_headers[headers] = head, int(length)
+            _put(self._by_headers, headers, (head, int(length)))
+
+
+def _put(table: dict[bytes, _T], key: bytes, value: _T) -> None:
+    if len(table) >= _REPEATED_MAX:
+        table.clear()
+    table[key] = value

@@ -90,11 +90,12 @@ class RestApi(HttpApi[Operation]):
         to date.
         """
         path, query = request.path, request.query_string
-        is_plain = request.method == "GET" and query in (b"", _LINEARIZABLE)
-        if not is_plain or not path.startswith(_SERVICES_PREFIX):
+        name = path.removeprefix(_SERVICES_PREFIX)
+        if name == path or (query and query != _LINEARIZABLE):
             return None
         started = time.perf_counter()
-        name = full_name(path[len(_SERVICES_PREFIX) :], request.namespace)
+        if request.namespace.name:
+            name = full_name(name, request.namespace)
         if self._has_sites and not self.reads.is_local(name):
             return None
         service = self._encoded_service(name)

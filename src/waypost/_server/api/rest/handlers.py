@@ -101,7 +101,8 @@ async def register(call: Call, body: Registration) -> Response:
 
 async def renew(call: Call) -> Response:
     """Renew an instance's lease."""
-    revision = await call.registry.renew(call.service, call.id, incarnation_of(call))
+    incarnation = incarnation_of(call) if call.request.query_string else 0
+    revision = await call.registry.renew(call.service, call.id, incarnation)
     warnings = call.state.address_tests.take_warnings(call.service, call.id)
     return json_response(Renewed(revision, warnings))
 

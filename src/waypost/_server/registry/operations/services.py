@@ -257,7 +257,8 @@ class NodeRegistry:
             # log, and then repeat the lookup.
             await self.node.barrier()
             record = self.unfiltered.record(service, instance_id)
-        validate_incarnation(self.node.catalog, service, instance_id, incarnation)
+        if incarnation:
+            validate_incarnation(self.node.catalog, service, instance_id, incarnation)
         if record.session == "":
             return self.node.revision  # A permanent instance has no lease.
         if record.session != lease:

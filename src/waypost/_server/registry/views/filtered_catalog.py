@@ -152,7 +152,7 @@ class FilteredCatalog:
         A cache that several tenants share must keep such responses apart. The result changes only
         together with the service's revision.
         """
-        rule = self._whole.routing(name)
+        rule = self._view.catalog.routing(name)
         return rule is not None and rule.shielded_tenant == self._tenant
 
     def routed_services(self) -> list[ServiceName]:
