@@ -9,7 +9,11 @@ import gc
 import logging
 import os
 import sys
+import time
 import traceback
+from unittest import mock
+
+import uvloop
 
 import waypost
 from waypost._client.channel import Channel
@@ -21,7 +25,19 @@ STARTING_MAX = 20
 """The number of clients that connect at the same time."""
 TIMEOUT_S = 60.0
 """The time limit for a request. The clients and the nodes compete for the same cores."""
+LAG_S_MAX = 0.1
+"""The duration of a loop iteration above which no client starts, so that none misses a ping."""
 INSTANCES_PER_SERVICE = 10
+
+
+async def _wait_for_spare_time() -> None:
+    """Wait until the event loop keeps up with the clients that are already connected."""
+    while True:
+        began = time.monotonic()
+        await asyncio.sleep(0)
+        if (lag_s := time.monotonic() - began) < LAG_S_MAX:
+            return
+        await asyncio.sleep(10 * lag_s)
 
 
 class Fleet:
@@ -56,6 +72,7 @@ class Fleet:
 
         async def start_some() -> None:
             for number in numbers:
+                await _wait_for_spare_time()
                 client = await self._client()
                 self._watches.append(watch := client.watch("orders"))
                 await self._register(client, f"s{number // INSTANCES_PER_SERVICE}", number, 10)
@@ -103,7 +120,9 @@ if __name__ == "__main__":
     gc.disable()  # Collections would pause a process with thousands of clients for seconds.
     # Start the clients on the client thread. From another thread, each of them would wait twice for
     # an iteration of that busy loop, and only one could start at a time.
-    _first = open_core(connect_options("static:none=127.0.0.1:1"))
+    # Real clients have their own machines. Here, uvloop leaves more of the cores to the nodes.
+    with mock.patch.object(asyncio, "SelectorEventLoop", lambda _: uvloop.new_event_loop()):
+        _first = open_core(connect_options("static:none=127.0.0.1:1"))
     try:
         client_loop_of(_first).wait(serve(sys.argv[1], range(*map(int, sys.argv[2:]))))
     except Exception:  # noqa: BLE001

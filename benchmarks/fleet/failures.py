@@ -95,8 +95,12 @@ def _wait(is_done: Callable[[], bool]) -> float:
 @contextlib.contextmanager
 def _connected(python: str, server: Server, count: int) -> Iterator[tuple[Fleet, Usage]]:
     """Start the clients, and yield the cluster and the cost of their start."""
+    # Name the learners too. Clients would find them anyway, but only by connecting twice.
+    token, _, rest = server.connection_string.rpartition("@")
+    addresses = ",".join(node.native for node in server.nodes)
+    address = f"{token}@{addresses}#{rest.partition('#')[2]}"
     with (
-        processes.waypost_clients(python, server.connection_string, count) as clients,
+        processes.waypost_clients(python, address, count) as clients,
         contextlib.closing(Fleet(python, server, count)) as fleet,
     ):
         yield fleet, usage(fleet.pids, lambda: clients.run("connect"))
