@@ -121,7 +121,7 @@ if __name__ == "__main__":
     # Start the clients on the client thread. From another thread, each of them would wait twice for
     # an iteration of that busy loop, and only one could start at a time.
     # Real clients have their own machines. Here, uvloop leaves more of the cores to the nodes.
-    with mock.patch.object(asyncio, "SelectorEventLoop", lambda _: uvloop.new_event_loop()):
+    with mock.patch.object(asyncio, "SelectorEventLoop", return_value=uvloop.new_event_loop()):
         _first = open_core(connect_options("static:none=127.0.0.1:1"))
     try:
         client_loop_of(_first).wait(serve(sys.argv[1], range(*map(int, sys.argv[2:]))))
