@@ -15,8 +15,9 @@ from waypost.model import Change
 
 
 def in_order(changes: list[Change]) -> bool:
+    """Return True if no change is early or repeated. Changes in one entry share a revision."""
     revisions = [change.revision for change in changes]
-    return revisions == sorted(set(revisions))
+    return revisions == sorted(revisions) and all(changes.count(each) == 1 for each in changes)
 
 
 async def test_watch_delivers_snapshot_then_each_change_in_order(
