@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from benchmarks.idle import processor_ns
 
-CLIENTS_PER_PROCESS = 2_000
+CLIENTS_PER_PROCESS = 5_000
 """Each client needs a file descriptor, and a longer event loop iteration would delay heartbeats."""
 SETTLE_S = 4.0
 """The wait after the last client has connected, in which clients move to another node."""
