@@ -227,7 +227,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A change to one instance, as reported by a watch.
 
     Attributes:
-        revision: The revision of the change.
+        revision: The revision of the change. Changes that were committed together share it.
         kind: Whether the instance was added ("up"), modified ("changed") or removed ("down").
         record: The record after the change. For "down", this is the last record, with the reason
             for the removal in ``why``.

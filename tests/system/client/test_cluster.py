@@ -129,7 +129,8 @@ async def test_watch_resumes_in_order_at_another_node(
 
         assert [change.kind for change in changes] == ["up"] + ["changed"] * (len(changes) - 1)
         revisions = [change.revision for change in changes]
-        assert revisions == sorted(set(revisions)), "revisions must increase strictly"
+        assert revisions == sorted(revisions), "revisions must not decrease"
+        assert all(changes.count(change) == 1 for change in changes), "no change is repeated"
         versions = [int(change.record.instance.version) for change in changes]
         assert versions == sorted(versions), "versions must not decrease"
         assert versions[-1] == 30
