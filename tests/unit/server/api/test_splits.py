@@ -105,13 +105,15 @@ async def test_history_attributes_splits_to_operator_and_node(
     await server.request(SPLIT, method="PUT", json=body, headers=bearer("ops"))
     await server.features.routing.write("orders", rolling(state="rolled_back", why="20% errors"))
 
-    node, ops = (await server.request("/api/v1/history", headers=bearer("ops"))).json()["splits"]
+    # The node may add a later change, because it looks after the rollout in the background.
+    history = await server.request("/api/v1/history", headers=bearer("ops"))
+    *_, node, ops = history.json()["splits"]
     hidden = (await server.request("/api/v1/history", headers=bearer("provider"))).json()["splits"]
 
     assert (ops["by"], ops["protocol"], ops["split"]["shares"]) == ("ops", "http", {"1": 100})
     assert (node["by"], node["protocol"]) == ("", "")
     assert node["why"] == "rollout of 2, rolled back at step 1 of 2: 20% errors"
-    assert [(each["by"], each["address"]) for each in hidden] == [("", "")] * 2
+    assert {(each["by"], each["address"]) for each in hidden} == {("", "")}
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 20])
