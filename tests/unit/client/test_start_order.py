@@ -8,6 +8,7 @@ import pytest
 import waypost
 from tests.support.nodes import server_in_thread
 from tests.support.ports import free_port
+from tests.support.waiting import poll_until, wait_until
 from waypost.errors import Invalid, Unavailable
 from waypost.model import Change
 
@@ -36,6 +37,7 @@ async def test_asyncio_provider_can_start_before_the_registry(
             await registration.set_health("warning", "the cache is cold")
             with server_in_thread(native_port=port, http_port=None):
                 received = await asyncio.to_thread(first_change, port, "orders")
+                await wait_until(lambda: registration.state == "registered")
                 assert received.record.instance == registration.instance
                 assert (received.record.instance.host, received.record.instance.zone) == (
                     "127.0.0.1",
@@ -57,6 +59,7 @@ def test_blocking_provider_can_start_before_the_registry(
     ):
         assert registration.state == "pending"
         with server_in_thread(native_port=port, http_port=None):
+            poll_until(lambda: registration.state == "registered")
             assert first_change(port, "orders").record.instance == registration.instance
 
 
