@@ -8,6 +8,7 @@ Only TLS 1.3 is supported, in which a write never has to wait for a read.
 
 import asyncio
 import ssl
+import threading
 from contextlib import suppress
 from typing import Any, Final, cast
 
@@ -18,6 +19,16 @@ _BUFFER_BYTES: Final = 64 << 10
 
 asyncio reads 256 KB by default, for which the allocator maps and unmaps memory every time.
 """
+
+
+class _ReadBuffer(threading.local):
+    """The buffer that the connections of a thread share, because each read is copied at once."""
+
+    def __init__(self) -> None:
+        self.view = memoryview(bytearray(_BUFFER_BYTES))
+
+
+_buffer: Final = _ReadBuffer()
 
 
 class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
@@ -37,7 +48,6 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         self._tcp: asyncio.Transport
         self._protocol: asyncio.Protocol | None = None
         self._error: ssl.SSLError | None = None
-        self._buffer = bytearray()
 
     def start(self, protocol: asyncio.Protocol) -> None:
         """Connect ``protocol``, or raise ``ConnectionResetError`` if the server has closed."""
@@ -87,13 +97,11 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         self._tcp = cast("asyncio.Transport", transport)
         self._process()
 
-    def get_buffer(self, sizehint: int) -> bytearray:  # noqa: ARG002
-        self._buffer = bytearray(_BUFFER_BYTES)
-        return self._buffer
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
+        return _buffer.view
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._incoming.write(memoryview(self._buffer)[:nbytes])
-        self._buffer = bytearray()
+        self._incoming.write(_buffer.view[:nbytes])
         self._process()
 
     def _process(self) -> None:
