@@ -58,7 +58,6 @@ from waypost._server.api.consul.bodies import (
     CheckForm,
     ServiceForm,
     WantedService,
-    decode,
     inline_checks,
     read_check,
     read_status,
@@ -499,7 +498,7 @@ async def peers(call: Call) -> BufferedResponse:
 
 async def register_service(call: Call) -> BufferedResponse:
     """Register or replace a service on the node. Existing checks keep their status."""
-    want = wanted(decode(call.request.body or await call.content(), ServiceForm), call.namespace)
+    want = wanted(await call.body(ServiceForm), call.namespace)
     agent, catalog = Agent(call), call.reads.catalog
     address = agent.address
     instance_id = agent.instance_id(want.service, want.service_id)

@@ -4,8 +4,9 @@ An HTTP client sends each registration in a request of its own. The registration
 makes in one iteration of the event loop are therefore combined into one write. It is admitted,
 counted toward the limits, encoded and audited once, like the bulk write of a native client.
 
-Combining never changes a result. If a limit is near, or if the whole write is refused, each
-registration is submitted again on its own.
+If a limit is near, each registration is submitted on its own, so that only the excess is refused.
+The same happens if the whole write is refused because the identity has changed or a disk is full.
+That second attempt has its own timeout, and counts toward the write rate again.
 """
 
 import asyncio
