@@ -11,13 +11,15 @@ import os
 import sys
 import time
 import traceback
+from typing import Any
 from unittest import mock
 
 import uvloop
 
 import waypost
-from waypost._client.channel import Channel
+from waypost._client import channel
 from waypost._client.connect import connect_options
+from waypost._client.connection import Connection, open_connection
 from waypost._client.core import open_core
 from waypost._client.thread import client_loop_of
 
@@ -38,6 +40,20 @@ async def _wait_for_spare_time() -> None:
         if (lag_s := time.monotonic() - began) < LAG_S_MAX:
             return
         await asyncio.sleep(10 * lag_s)
+
+
+_handshakes = asyncio.Semaphore(STARTING_MAX)
+
+
+async def _open_in_turn(*arguments: Any) -> Connection:
+    """Open a connection, but let the connected clients of this process go first.
+
+    Real clients have their own processes. Here, a thousand simultaneous handshakes would stall the
+    event loop for so long that the other clients would miss their heartbeats.
+    """
+    async with _handshakes:
+        await _wait_for_spare_time()
+        return await open_connection(*arguments)
 
 
 class Fleet:
@@ -72,7 +88,6 @@ class Fleet:
 
         async def start_some() -> None:
             for number in numbers:
-                await _wait_for_spare_time()
                 client = await self._client()
                 self._watches.append(watch := client.watch("orders"))
                 await self._register(client, f"s{number // INSTANCES_PER_SERVICE}", number, 10)
@@ -90,7 +105,7 @@ class Fleet:
 
     async def pin(self) -> None:
         """Keep all clients on the node to which they first connect."""
-        setattr(Channel, "leave", lambda _: None)  # noqa: B010
+        setattr(channel.Channel, "leave", lambda _: None)  # noqa: B010
 
     async def observe(self) -> None:
         """Start counting the instances that are removed from any service."""
@@ -117,6 +132,7 @@ async def serve(address: str, numbers: range) -> None:
 
 if __name__ == "__main__":
     logging.getLogger("waypost").setLevel(logging.CRITICAL)  # Lost connections are expected.
+    setattr(channel, "open_connection", _open_in_turn)  # noqa: B010
     gc.disable()  # Collections would pause a process with thousands of clients for seconds.
     # Start the clients on the client thread. From another thread, each of them would wait twice for
     # an iteration of that busy loop, and only one could start at a time.

@@ -21,6 +21,8 @@ from benchmarks.fleet.rounds import Figures, alternate, print_table
 CPU = "CPU of the nodes for the recovery, s"
 POLL_S = 0.25
 """The interval between status requests, which add little to the CPU time of a recovery."""
+PROGRESS_S = 10.0
+"""The interval between progress messages."""
 WAIT_S_MAX = 300.0
 """The time limit for each step, far above the expected duration."""
 STEADY_S = 12.0
@@ -38,6 +40,7 @@ class Fleet:
         self._headers = {"Authorization": f"Bearer {server.endpoint.token}"}
         self._connections: dict[int, http.client.HTTPSConnection] = {}
         """The connection to each process. New ones would wait among those of the clients."""
+        self._shown_at = time.monotonic()
 
     def status(self, node: Node) -> dict[str, Any]:
         if node.process.pid not in self._connections:
@@ -59,7 +62,11 @@ class Fleet:
     def shares(self) -> dict[str, int]:
         """Return the number of clients that are registered and watching on each node."""
         statuses = [self.status(node) for node in self.running]
-        return {each["node"]: min(each["sessions"], each["watchers"]) for each in statuses}
+        shares = {each["node"]: min(each["sessions"], each["watchers"]) for each in statuses}
+        if time.monotonic() - self._shown_at > PROGRESS_S:
+            self._shown_at = time.monotonic()
+            print(f"Clients per node: {_listed(shares)}", file=sys.stderr, flush=True)
+        return shares
 
     def is_complete(self) -> bool:
         return sum(self.shares().values()) >= self.count
@@ -80,6 +87,10 @@ class Fleet:
         node.start(self.python)
         node.wait_until_ready()
         self.running.append(node)
+
+
+def _listed(shares: dict[str, int]) -> str:
+    return ", ".join(f"{name} {count:,}" for name, count in sorted(shares.items()))
 
 
 def _wait(is_done: Callable[[], bool]) -> float:
@@ -143,7 +154,7 @@ def kill_each_kind(count: int, *, on_etcd: bool) -> bool:
         def print_row(event: str, used: Usage) -> int:
             time.sleep(STEADY_S)
             removed = int(*observer.run("removed"))
-            shares = ", ".join(f"{name} {n:,}" for name, n in sorted(fleet.shares().items()))
+            shares = _listed(fleet.shares())
             cells = f"{used.seconds:.1f} s | {sum(used.us) / 1e6:.1f} s | {removed} | {shares}"
             print(f"| {event} | {cells} | {max(map(rss_mb, fleet.pids)):.0f} MB |", flush=True)
             return removed
