@@ -8,6 +8,7 @@ import contextlib
 import gc
 import logging
 import os
+import socket
 import sys
 import time
 import traceback
@@ -30,6 +31,8 @@ TIMEOUT_S = 60.0
 LAG_S_MAX = 0.1
 """The duration of a loop iteration above which no client starts, so that none misses a ping."""
 INSTANCES_PER_SERVICE = 10
+SHOWN_MAX = 20
+"""The number of removals whose reason is printed."""
 
 
 async def _wait_for_spare_time() -> None:
@@ -64,6 +67,7 @@ class Fleet:
         self._stack = contextlib.AsyncExitStack()
         self._watches: list[waypost.Watch] = []
         self._writer: waypost.Registry | None = None
+        self._port = 9  # Nothing listens on the discard port.
         self._changes = self._removed = 0
         self._counting: asyncio.Task[None]
 
@@ -76,11 +80,21 @@ class Fleet:
             service,
             id=f"i-{n}",
             host="127.0.0.1",
-            port=9,
+            port=self._port,
             ttl=ttl,
             tags=["a", "b"],
             meta={"v": "1"},
         )
+
+    async def listen(self) -> None:
+        """Give the instances an open port, which shows a node that a slow provider is alive."""
+        listener = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+
+        def accept() -> None:
+            listener.accept()[0].close()
+
+        asyncio.get_running_loop().add_reader(listener, accept)
+        self._port = listener.getsockname()[1]
 
     async def connect(self) -> None:
         """Start the clients. Each registers an instance, and watches a service that all share."""
@@ -114,7 +128,10 @@ class Fleet:
 
         async def count() -> None:
             async for change in watch:
-                self._removed += change.kind == "down"
+                if change.kind == "down":
+                    self._removed += 1
+                    if self._removed <= SHOWN_MAX:
+                        print(f"Removed: {change.record.why}", file=sys.stderr, flush=True)
 
         self._counting = asyncio.create_task(count())
 

@@ -114,6 +114,7 @@ def _connected(python: str, server: Server, count: int) -> Iterator[tuple[Fleet,
         processes.waypost_clients(python, address, count) as clients,
         contextlib.closing(Fleet(python, server, count)) as fleet,
     ):
+        clients.run("listen")
         yield fleet, usage(fleet.pids, lambda: clients.run("connect"))
 
 
