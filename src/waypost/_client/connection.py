@@ -72,6 +72,8 @@ IDLE_LEASE_DEADLINES: Final = 2
 
 A shorter lease could expire before an idle client has detected a failure and reconnected.
 """
+PINGS_PER_LEASE: Final = 3
+"""The number of pings per lease that a silent node receives, so that one of them may be late."""
 ID_MAX: Final = 2**32 - 1
 """The largest frame id that fits the 32-bit field of the frame header."""
 TLS_TIMEOUT_FACTOR: Final = 3
@@ -155,7 +157,7 @@ class Connection(asyncio.Protocol):
         self.next_id = origin.next_id
         self.closed: asyncio.Future[str] = loop.create_future()
         """A future that resolves to the close reason when the connection closes."""
-        self.opened_at = self.last_contact_at = self._last_sent_at = loop.time()
+        self.opened_at = self.last_contact_at = self._last_sent_at = self._pinged_at = loop.time()
         """Timestamps on the event loop's clock, in seconds."""
         self.lease_ms = 0
         """The lease of the session that this connection keeps alive, or 0 if there is none."""
@@ -422,7 +424,12 @@ class Connection(asyncio.Protocol):
         is_busy = self._expects_data or self._pending or self._written
         if not is_busy and not 0 < self.lease_ms < IDLE_LEASE_DEADLINES * self.welcome.deadline_ms:
             self._idle_s = IDLE_PINGS * ping_s
-        if now >= self._ping_at:
+        # TCP delivers an earlier ping, and more pings would add load to a node that is too busy.
+        # Only a lease needs them, because the node may be alive although its responses are late.
+        is_pending = self._pinged_at > self.last_contact_at
+        is_lease_due = 0 < self.lease_ms / 1000 / PINGS_PER_LEASE <= now - self._last_sent_at
+        if now >= self._ping_at and (is_lease_due or not is_pending):
+            self._pinged_at = now
             self.send_frame(wire.PING, 0)
         self._look_later()
 

@@ -367,6 +367,17 @@ async def test_hung_node_is_detected_sooner_with_a_short_lease(
     link.transport.abort.assert_called_once()
 
 
+@pytest.mark.parametrize(("lease_ms", "pinged_at"), [(0, [3.5]), (10_000, [3.5, 7])], ids=str)
+async def test_unanswered_ping_is_repeated_only_for_a_lease(
+    clocked: Callable[..., ClockedConnection], lease_ms: int, pinged_at: list[float]
+) -> None:
+    link = clocked(lease_ms=lease_ms)
+
+    await link.run_until(7.25)
+
+    assert link.pinged_at == pinged_at
+
+
 async def test_request_on_an_idle_connection_detects_a_hung_node(
     clocked: Callable[..., ClockedConnection],
 ) -> None:

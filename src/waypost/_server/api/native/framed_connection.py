@@ -33,6 +33,8 @@ WRITES_UNDER_WAY_MAX: Final = 1_024
 The limit bounds the memory that one client can use, and is high enough for clients that pipeline
 many writes.
 """
+_PING_AGAIN_NS: Final = 2_500_000_000
+"""The time after which an unanswered ping is repeated. An idle client is pinged about as often."""
 _FRAME_BYTES: Final = 128
 """The approximate memory that a small request uses while it waits to be handled."""
 _RECORD_BYTES: Final = 16 << 10
@@ -59,6 +61,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         "_is_reading",
         "_is_resuming",
         "_outbox",
+        "_pinged_ns",
         "_scheduler",
         "_unsent",
         "_writes_in_flight",
@@ -95,6 +98,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.is_slow = False
         self.was_reset = False
         self.last_contact_ns = clock()
+        self._pinged_ns = self.last_contact_ns
         self.echoed = 0
         """The most recent nonzero ping id that the client returned in a PONG frame."""
         self.addresses: tuple[str, ...] = ()
@@ -183,9 +187,16 @@ class FramedConnection(asyncio.Protocol, ABC):
     # Liveness
 
     def ping(self, ping_id: int = 0) -> None:
-        """Send a PING frame."""
+        """Send a PING frame, unless it has no id and a recent one is still unanswered.
+
+        TCP delivers the earlier ping. Repeating it would add load just when the node is too busy.
+        """
         self._extend_idle_deadline()
-        self.send(wire.PING, ping_id)
+        now_ns = self._clock()
+        is_pending = self._pinged_ns > max(self.last_contact_ns, now_ns - _PING_AGAIN_NS)
+        if ping_id or not is_pending:
+            self._pinged_ns = now_ns
+            self.send(wire.PING, ping_id)
 
     def _extend_idle_deadline(self) -> None:
         """Reset the idle timer if this node has paused reading from the client.

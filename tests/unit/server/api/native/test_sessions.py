@@ -313,6 +313,17 @@ async def test_silent_session_is_pinged_and_then_expires(native: NativeHarness) 
     assert native.find("orders", "o-1") is None
 
 
+async def test_unanswered_ping_is_not_repeated_at_once(native: NativeHarness) -> None:
+    peer = await native.connect()
+    await peer.attach("s", ttl_ms=9_000)
+
+    for seconds in (3, 1, 1):
+        await native.advance(seconds, check_idle=True)
+
+    peer.send_frame(wire.PING, 7)
+    assert [(await peer.frame())[0] for _ in range(2)] == [wire.PING, wire.PONG]
+
+
 async def test_idle_check_spares_a_connection_with_a_lease(native: NativeHarness) -> None:
     peer = await native.connect()
     await peer.attach("s", ttl_ms=60_000)
