@@ -395,9 +395,11 @@ class Connection(asyncio.Protocol):
         prepare, self._prepare = self._prepare, _nothing
         prepare()
         self._is_flush_due = False
-        if self._outbox and self._transport is not None and not self._why:
+        transport = self._transport
+        # uvloop rejects writes as soon as a transport fails, and calls connection_lost() later.
+        if self._outbox and transport is not None and not (self._why or transport.is_closing()):
             self._last_sent_at = self._loop.time()
-            self._transport.write(b"".join(self._outbox))
+            transport.write(b"".join(self._outbox))
             if self._idle_s:
                 self._look_later()
         self._outbox.clear()

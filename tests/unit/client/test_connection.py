@@ -307,7 +307,7 @@ class ClockedConnection:
         self.pinged_at: list[float] = []
         self.silent_at: list[float] = []
         monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: self.now)
-        self.transport = Mock(write=self._write)
+        self.transport = Mock(write=self._write, is_closing=lambda: False)
         self.connection = connection = Connection(Address("node", 1), ClientOrigin())
         connection.connection_made(self.transport)
         connection.welcome = wire.Welcome(1, "n", "c", 1, wire.PING_MS, wire.DEADLINE_MS)
