@@ -95,7 +95,7 @@ from waypost._server.api.consul.nomad import (
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_name, is_allowed
 from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
@@ -499,8 +499,17 @@ async def peers(call: Call) -> BufferedResponse:
 async def register_service(call: Call) -> BufferedResponse:
     """Register or replace a service on the node. Existing checks keep their status."""
     want = wanted(await call.body(ServiceForm), call.namespace)
-    agent, catalog = Agent(call), call.reads.catalog
-    address = agent.address
+    agent, locks = Agent(call), call.state.registering
+    await locks.acquire(key := (identity_name(PRINCIPAL.get()), agent.node, want.service_id))
+    try:
+        await _register_service(call, agent, want)
+    finally:
+        locks.release(key)
+    return _EMPTY
+
+
+async def _register_service(call: Call, agent: Agent, want: WantedService) -> None:
+    catalog, address = call.reads.catalog, agent.address
     instance_id = agent.instance_id(want.service, want.service_id)
     instance = want.instance(instance_id, agent.node, address)
     forms = inline_checks(want.service_id, want.form)
@@ -532,12 +541,11 @@ async def register_service(call: Call) -> BufferedResponse:
     commands += displaced(catalog, agent.node, want)
     if not agent.is_nomad:
         await call.write(commands, may_be_gone=True, validated=register)
-        return _EMPTY
+        return
     if not catalog.shows_checks(want.service):
         await call.make_certain()  # Another node may have accepted the removal.
     with restoring(call.features, agent.node, instance):
         await call.write(commands, may_be_gone=True)
-    return _EMPTY
 
 
 async def deregister_service(call: Call) -> BufferedResponse:

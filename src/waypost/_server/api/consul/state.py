@@ -24,6 +24,7 @@ from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.runtime.key_locks import KeyLocks
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_lane, is_pickable
 
 
@@ -67,6 +68,11 @@ class ConsulState:
         }
         """The state of every other datacenter, by name."""
         self.timed_indexes = TimedIndexes()
+        self.registering = KeyLocks()
+        """A lock for each identity, node and service id.
+
+        A registration removes the services that have the same id, so it must see the earlier ones.
+        """
 
     def filtered_for(self, reads: ReadView) -> "ConsulState":
         """Return a copy that only exposes the data visible through ``reads``.

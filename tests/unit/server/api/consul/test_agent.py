@@ -1,5 +1,6 @@
 """Tests for how the Consul agent endpoints scope service ids to a node."""
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -43,6 +44,19 @@ async def test_same_id_on_two_nodes_is_two_instances(server: LocalServer) -> Non
     await server.request("/v1/agent/service/deregister/web", method="PUT", headers=ON_WEB_1)
     left = (await server.request("/v1/health/service/web")).json()
     assert [each["Node"]["Node"] for each in left] == ["local", "web-2"]
+
+
+@pytest.mark.parametrize("path", [REGISTER, "/v1/catalog/register"])
+async def test_concurrent_registrations_of_an_id_leave_one_service(
+    server: LocalServer, path: str
+) -> None:
+    bodies: list[object] = [{"ID": "one", "Name": f"web{number}"} for number in range(8)]
+    if path != REGISTER:
+        bodies = [{"Node": "n", "Address": "127.0.0.1", "Service": body} for body in bodies]
+
+    await asyncio.gather(*(server.request(path, method="PUT", json=body) for body in bodies))
+
+    assert server.node.catalog.services.instance_count == 1
 
 
 async def test_agent_endpoints_are_scoped_to_their_node(server: LocalServer) -> None:

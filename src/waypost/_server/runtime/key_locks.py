@@ -1,0 +1,36 @@
+"""Let tasks that work on the same key take turns."""
+
+import asyncio
+from collections import deque
+from collections.abc import Hashable
+
+
+class KeyLocks:
+    """A lock for each key. Unlike an ``asyncio.Lock`` per key, a free lock costs almost nothing."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[Hashable, deque[asyncio.Future[None]] | None] = {}
+        """The waiters for each key that is locked."""
+
+    async def acquire(self, key: Hashable) -> None:
+        """Wait for the key's earlier holders. The caller must then call ``release``."""
+        if key not in self._waiting:
+            self._waiting[key] = None
+            return
+        waiting = self._waiting[key] = self._waiting[key] or deque()
+        waiting.append(turn := asyncio.get_running_loop().create_future())
+        try:
+            await turn
+        except asyncio.CancelledError:
+            if not turn.cancelled():  # The lock has already been passed to this task.
+                self.release(key)
+            raise
+
+    def release(self, key: Hashable) -> None:
+        """Pass the lock to the oldest waiter, if there is one."""
+        waiting = self._waiting[key]
+        while waiting:
+            if not (turn := waiting.popleft()).done():
+                turn.set_result(None)
+                return
+        del self._waiting[key]
