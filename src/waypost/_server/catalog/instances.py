@@ -121,7 +121,9 @@ def _register_again(
     incarnation = given.incarnation
     if incarnation == 0:
         incarnation = held.incarnation
-        if not is_same_session or held.id in service.orphans:
+        # Two processes share a session if both are permanent, or if both register over HTTP.
+        has_moved = given.port != held.port or given.host != held.host
+        if has_moved or not is_same_session or held.id in service.orphans:
             incarnation = max(catalog.next_serial(), incarnation + 1)
         given = replace(given, incarnation=incarnation)
     elif incarnation < held.incarnation:
@@ -161,8 +163,7 @@ def _register_again(
 def _accept_requested(catalog: Catalog, incarnation: int) -> None:
     """Advance the counter after a client requested an incarnation above it."""
     if catalog.isolates_tenants:
-        # A node requests the next serial number when an instance changes its address. Use that
-        # number up, so that it is not assigned again.
+        # The client may have requested the next serial number, which must not be assigned again.
         catalog.next_serial()
     else:
         catalog.serial = incarnation

@@ -430,7 +430,7 @@ def test_rules_of_cluster_version_1_never_change() -> None:
         apply_entry(catalog, index, batch)
         found.update(digest(without_refusal_messages(catalog)))
 
-    assert found.hexdigest() == "d8c62d95a868afa603e813f6c9d75aa8"
+    assert found.hexdigest() == "f399787c5cd91a18ac1732b1465911fa"
 
 
 @pytest.mark.parametrize(

@@ -110,8 +110,17 @@ def test_repeat_from_the_same_session_keeps_the_incarnation() -> None:
 
     assert feed.one(Register(instance(), "s-1")) == first
     assert not feed.changes
-    assert feed.one(Register(instance(port=9), "s-1")) == first
-    assert feed.record().instance.port == 9
+    assert feed.one(Register(instance(zone="b"), "s-1")) == first
+    assert feed.record().instance.zone == "b"
+
+
+def test_new_address_in_the_same_session_starts_a_new_incarnation() -> None:
+    feed = Feed()
+    feed.attach()
+
+    outcomes = [feed.one(Register(instance(port=port), "s-1")) for port in (1, 2, 3)]
+
+    assert len(set(outcomes)) == 3
 
 
 def test_repeated_permanent_registration_keeps_the_incarnation() -> None:

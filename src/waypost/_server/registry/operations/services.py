@@ -56,9 +56,9 @@ from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.metrics import MetricSources
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.incarnations import (
-    moved,
     validate_incarnation,
     with_new_incarnation,
+    without_old_checks,
 )
 from waypost._server.registry.operations.writer import Done, Writer, check_write, write_for
 from waypost._server.registry.rollback import RollbackDetector
@@ -208,7 +208,7 @@ class NodeRegistry:
             validate_incarnation(node.catalog, instance.service, instance.id, instance.incarnation)
             command = with_new_incarnation(node.catalog, command)
         elif row is not None and has_new_address:
-            command = moved(node.catalog, command, row)
+            command = without_old_checks(node.catalog, command)
         commands: list[Command] = [command]
         held = node.owned(session) if session else None
         grace_ms = min(suspect_ms, ttl_ms) or ttl_ms

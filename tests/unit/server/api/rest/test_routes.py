@@ -109,6 +109,18 @@ async def test_takeover_from_another_address_drops_old_checks(rest: RestHarness)
     assert (instance["port"], instance["health"]) == (2, "passing")
 
 
+@pytest.mark.parametrize("ttl", [0, 10])
+async def test_concurrent_takeovers_get_different_incarnations(rest: RestHarness, ttl: int) -> None:
+    bodies = [{"host": "127.1.0.1", "port": port, "ttl": ttl} for port in range(1, 9)]
+
+    responses = await asyncio.gather(*(rest.put(WEB_1, body) for body in bodies))
+
+    ports = {each["incarnation"]: port for port, each in enumerate(responses, 1)}
+    (instance,) = (await rest.get(path_of("web")))["instances"]
+    assert len(ports) == len(bodies)
+    assert instance["port"] == ports[max(ports)]
+
+
 async def test_ttl_defaults_to_ten_seconds(rest: RestHarness) -> None:
     plain = await rest.put(WEB_1, {"host": "127.1.0.1", "port": 1})
     short = await rest.put(
