@@ -69,7 +69,7 @@ class PushSubscription(ABC):
         """The approximate number of bytes that the subscription's names and filters use."""
         self.usage: Usage | None = None if principal is None else principal.usage
         self.client_info = client.client_info_of(principal)
-        self.is_due = False
+        self.is_due = self.is_cut_off = False
         self.push_id = ""
         """The id of the most recent push."""
         self.pushed_ns = 0
@@ -128,7 +128,9 @@ class ServiceSubscription(PushSubscription):
 
     def end(self) -> None:
         while self._watchers:
-            self._reads.end_watch(self._watchers.pop())
+            watcher = self._watchers.pop()
+            watcher.is_cut_off = self.is_cut_off
+            self._reads.end_watch(watcher)
 
     async def prepare(self) -> None:
         if self.is_due:
@@ -215,8 +217,10 @@ class Subscriber:
             self._unacknowledged.pop(subscription.push_id, None)
             subscription.client_info.release_watch(subscription.usage, subscription.size)
 
-    def close(self) -> None:
-        for key in list(self._subscriptions):
+    def close(self, *, is_cut_off: bool) -> None:
+        """End all subscriptions. ``is_cut_off`` means that the node has closed the connection."""
+        for key, subscription in list(self._subscriptions.items()):
+            subscription.is_cut_off = is_cut_off
             self.unsubscribe(key)
 
     def send(self, subscription: PushSubscription) -> None:

@@ -387,7 +387,8 @@ class NativeWatches:
             scheduler().defer(self.catch_up, account=self._connection.client_info.account)
 
     def end_all(self) -> None:
-        for watch_id in list(self._open):
+        for watch_id, native in list(self._open.items()):
+            native.watcher.is_cut_off = self._connection.is_cut_off
             self.end(watch_id)
 
 

@@ -689,7 +689,8 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
     """The result of a drain.
 
     If ``unseen`` is 0 and ``unreached`` is empty, no watcher sends new requests to the instance.
-    Clients that poll or cache, such as Consul and Eureka clients, are not counted.
+    Clients that poll or cache, such as Consul and Eureka clients, are not counted. Neither is a
+    native or HTTP watcher that had lost its connection before the drain.
     """
 
     revision: Revision

@@ -11,7 +11,8 @@ sites use such watches, and would send ordinary calls to a lane.
 
 A drain waits until every watcher of the service has confirmed the drain's revision, including the
 watchers that begin meanwhile. A native client confirms only on request, so that other changes cost
-the node no read. The request follows the revision, so it waits while the watcher is lagging.
+the node no read. The request follows the revision, so it waits while the watcher is lagging. A
+watcher that the node disconnects meanwhile has not confirmed, so the drain waits for its deadline.
 
 A watcher that moves here from another node may be ahead of this node's catalog. It never receives
 duplicate changes or an older state.
@@ -141,6 +142,7 @@ class Watcher:
         "awaited",
         "confirms",
         "is_active",
+        "is_cut_off",
         "is_lagging",
         "only",
         "reader",
@@ -174,6 +176,8 @@ class Watcher:
         self.seen = 0
         """The highest confirmed revision. The client has usually applied later ones too."""
         self.is_lagging = False
+        self.is_cut_off = False
+        """Whether the node has disconnected the client, which keeps calling the same instances."""
         self.is_active = False
         """True for the watch of a client until it ends, and False for an internal watch."""
 
@@ -305,9 +309,10 @@ class Watches:
             watchers.pop(watcher, None)
             if not watchers:
                 del by_service[watcher.service]
-        for barrier in self._barriers:
-            barrier.waiting.discard(watcher)
-        self._release()
+        if not watcher.is_cut_off:
+            for barrier in self._barriers:
+                barrier.waiting.discard(watcher)
+            self._release()
 
     def publish(self, entry: EntryChanges, rerouted: Collection[ServiceName] = ()) -> None:
         """Send an entry's changes to their watchers. Unwatched changes are not decoded."""

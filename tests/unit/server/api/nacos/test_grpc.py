@@ -177,6 +177,18 @@ async def test_push_repeats_and_drain_waits_until_acknowledged(nacos: NacosHarne
     assert (await drain).unseen == 0
 
 
+async def test_subscriber_that_is_dropped_as_idle_has_not_seen_a_drain(nacos: NacosHarness):
+    await nacos.server.register("web", "a")
+    peer = await nacos.connect()
+    await peer.subscribe("web")
+    drain = asyncio.create_task(nacos.server.registry.drain("web", "a", 1_500))
+
+    await peer.pushed(acknowledges=False)
+    nacos.ahead_s += 60
+
+    assert (await drain).unseen == 1
+
+
 async def test_each_push_has_a_later_timestamp(
     nacos: NacosHarness, monkeypatch: pytest.MonkeyPatch
 ):

@@ -384,6 +384,22 @@ async def test_confirming_an_unsent_revision_does_not_complete_a_drain(
     assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
 
 
+async def test_watcher_that_is_dropped_as_idle_has_not_seen_a_drain(native: NativeHarness) -> None:
+    watcher = await native.connect()
+    await watcher.register("orders", "o-1")
+    watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await watcher.receive(wire.SNAPSHOT, 7)
+    await native.advance(7)
+    peer = await native.connect()
+
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", CONFIRMATION_MS))
+    await watcher.receive(wire.CHANGES, 7)
+    await native.advance(1, check_idle=True)
+
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
+    assert len(native.server.connections) == 1
+
+
 async def test_disconnected_watcher_does_not_delay_a_drain(native: NativeHarness) -> None:
     peer, watcher = await native.connect(), await native.connect()
     await peer.register("orders", "o-1")
