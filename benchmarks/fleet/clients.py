@@ -30,6 +30,8 @@ TIMEOUT_S = 60.0
 """The time limit for a request. The clients and the nodes compete for the same cores."""
 LAG_S_MAX = 0.1
 """The duration of a loop iteration above which no client starts, so that none misses a ping."""
+BUSY_WAIT_S = 1.0
+"""The wait after such an iteration. It is short, because a waiting client's lease runs on."""
 INSTANCES_PER_SERVICE = 10
 SHOWN_MAX = 20
 """The number of removals whose reason is printed."""
@@ -40,9 +42,9 @@ async def _wait_for_spare_time() -> None:
     while True:
         began = time.monotonic()
         await asyncio.sleep(0)
-        if (lag_s := time.monotonic() - began) < LAG_S_MAX:
+        if time.monotonic() - began < LAG_S_MAX:
             return
-        await asyncio.sleep(10 * lag_s)
+        await asyncio.sleep(BUSY_WAIT_S)
 
 
 _handshakes = asyncio.Semaphore(STARTING_MAX)
