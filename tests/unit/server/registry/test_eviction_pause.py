@@ -384,6 +384,19 @@ def test_connections_lost_together_pause_eviction_unless_the_ports_are_closed(
     assert (cluster.usable("orders"), cluster.paused) == (kept, {kept})
 
 
+def test_connections_lost_together_get_their_lease_while_their_ports_are_untested() -> None:
+    cluster = Cluster()
+    cluster.test_ports("unknown")
+    for provider in cluster.provide("orders", 100)[:3]:  # too few for a pause
+        provider.close()
+
+    cluster.run(8.5)
+    assert cluster.registered("orders") == 100
+
+    cluster.run(2)
+    assert cluster.registered("orders") == 97
+
+
 @pytest.mark.parametrize("port", ["open", "closed"])
 def test_connections_that_a_firewall_resets_one_by_one_are_kept(port: PortState) -> None:
     cluster = Cluster()

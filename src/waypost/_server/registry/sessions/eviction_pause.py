@@ -196,14 +196,20 @@ class EvictionPause:
             self._report(silence, "kept" if is_kept else "overdue")
         return is_kept
 
-    def may_keep(self, subject: Subject) -> bool:
-        """Return True if a silent subject would be kept, should one more provider fall silent."""
+    def may_be_alive(self, subject: Subject) -> bool:
+        """Return True if a subject that has lost its connection should get its whole lease.
+
+        That is the case if it may be kept afterward, or if others fell silent with it. A node
+        cannot test the ports of many providers within their grace period.
+        """
         silence = self._silences.get(subject)
         if silence is None:
             return False
-        return self._is_irreplaceable(silence) or (
-            self._silences.count_together(silence) >= TOGETHER_MIN - 1
-            and any(map(self._exceeds_silent_share, silence.services))
+        if self._is_irreplaceable(silence):
+            return True
+        count = self._silences.count_together(silence)
+        return count >= TOGETHER_MIN or (
+            count == TOGETHER_MIN - 1 and any(map(self._exceeds_silent_share, silence.services))
         )
 
     def has_no_substitute(self, subject: Subject) -> bool:

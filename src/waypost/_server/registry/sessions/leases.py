@@ -402,7 +402,7 @@ class OwnedSessions:
                 self._request_test(held)
             self._push(held, held.deadline_ns)
         elif held.port in ("open", "filtered") or (
-            held.port == "unknown" and self._pause.may_keep(held.id)
+            held.port == "unknown" and self._pause.may_be_alive(held.id)
         ):
             held.ttl_ns = held.lost.ttl_ns
             self._push(held, now_ns)
