@@ -104,6 +104,7 @@ class Fleet:
 
         async def start_some() -> None:
             for number in numbers:
+                await _wait_for_spare_time()
                 client = await self._client()
                 self._watches.append(watch := client.watch("orders"))
                 await self._register(client, f"s{number // INSTANCES_PER_SERVICE}", number, 10)
@@ -118,6 +119,10 @@ class Fleet:
         await self._register(self._writer, "orders", self._changes, 0)
         for watch in self._watches:
             await anext(watch)
+
+    async def pace(self) -> None:
+        """Let the clients reconnect in turns, instead of all at once."""
+        setattr(channel, "open_connection", _open_in_turn)  # noqa: B010
 
     async def pin(self) -> None:
         """Keep all clients on the node to which they first connect."""
@@ -151,7 +156,6 @@ async def serve(address: str, numbers: range) -> None:
 
 if __name__ == "__main__":
     logging.getLogger("waypost").setLevel(logging.CRITICAL)  # Lost connections are expected.
-    setattr(channel, "open_connection", _open_in_turn)  # noqa: B010
     gc.disable()  # Collections would pause a process with thousands of clients for seconds.
     # Start the clients on the client thread. From another thread, each of them would wait twice for
     # an iteration of that busy loop, and only one could start at a time.

@@ -104,8 +104,13 @@ def _wait(is_done: Callable[[], bool]) -> float:
 
 
 @contextlib.contextmanager
-def _connected(python: str, server: Server, count: int) -> Iterator[tuple[Fleet, Usage]]:
-    """Start the clients, and yield the cluster and the cost of their start."""
+def _connected(
+    python: str, server: Server, count: int, *setup: str
+) -> Iterator[tuple[Fleet, Usage]]:
+    """Start the clients, and yield the cluster and the cost of their start.
+
+    ``setup`` names the commands that the processes of the clients run first.
+    """
     # Name the learners too. Clients would find them anyway, but only by connecting twice.
     token, _, rest = server.connection_string.rpartition("@")
     addresses = ",".join(node.native for node in server.nodes)
@@ -114,7 +119,8 @@ def _connected(python: str, server: Server, count: int) -> Iterator[tuple[Fleet,
         processes.waypost_clients(python, address, count) as clients,
         contextlib.closing(Fleet(python, server, count)) as fleet,
     ):
-        clients.run("listen")
+        for command in setup:
+            clients.run(command)
         yield fleet, usage(fleet.pids, lambda: clients.run("connect"))
 
 
@@ -150,7 +156,7 @@ def kill_each_kind(count: int, *, on_etcd: bool) -> bool:
             processes.waypost_clients(python, server.connection_string, 0)
         )
         observer.run("observe")
-        fleet, start = stack.enter_context(_connected(python, server, count))
+        fleet, start = stack.enter_context(_connected(python, server, count, "listen", "pace"))
 
         def print_row(event: str, used: Usage) -> int:
             time.sleep(STEADY_S)
