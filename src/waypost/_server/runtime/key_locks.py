@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Awaitable, Callable, Hashable
 
 
 class KeyLocks:
@@ -12,21 +12,28 @@ class KeyLocks:
         self._waiting: dict[Hashable, deque[asyncio.Future[None]] | None] = {}
         """The waiters for each key that is locked."""
 
-    async def acquire(self, key: Hashable) -> None:
-        """Wait for the key's earlier holders. The caller must then call ``release``."""
-        if key not in self._waiting:
+    async def run(self, key: Hashable, work: Callable[[], Awaitable[None]]) -> None:
+        """Perform some work after all earlier work on the same key has ended."""
+        if key in self._waiting:
+            await self._wait(key)
+        else:
             self._waiting[key] = None
-            return
+        try:
+            await work()
+        finally:
+            self._release(key)
+
+    async def _wait(self, key: Hashable) -> None:
         waiting = self._waiting[key] = self._waiting[key] or deque()
         waiting.append(turn := asyncio.get_running_loop().create_future())
         try:
             await turn
         except asyncio.CancelledError:
             if not turn.cancelled():  # The lock has already been passed to this task.
-                self.release(key)
+                self._release(key)
             raise
 
-    def release(self, key: Hashable) -> None:
+    def _release(self, key: Hashable) -> None:
         """Pass the lock to the oldest waiter, if there is one."""
         waiting = self._waiting[key]
         while waiting:

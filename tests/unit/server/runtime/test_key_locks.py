@@ -9,18 +9,24 @@ from waypost._server.runtime.key_locks import KeyLocks
 
 @pytest.mark.parametrize("has_turn", [False, True])
 async def test_canceled_waiter_passes_the_lock_on(has_turn: bool) -> None:
-    locks = KeyLocks()
-    await locks.acquire("a")
-    canceled, second, third = (asyncio.create_task(locks.acquire("a")) for _ in range(3))
-    await asyncio.create_task(locks.acquire("b"))
+    locks, events, may_end = KeyLocks(), list[str](), asyncio.Event()
 
-    if has_turn:
-        locks.release("a")
-    canceled.cancel()
-    if not has_turn:
-        locks.release("a")
+    async def hold() -> None:
+        await may_end.wait()
+        events.append("holder")
+        if has_turn:
+            asyncio.get_running_loop().call_soon(canceled.cancel)
+        else:
+            canceled.cancel()
 
-    await second
-    assert not third.done()
-    locks.release("a")
-    await third
+    async def note(name: str) -> None:
+        events.append(name)
+
+    holder = asyncio.create_task(locks.run("a", hold))
+    canceled = asyncio.create_task(locks.run("a", lambda: note("canceled")))
+    last = asyncio.create_task(locks.run("a", lambda: note("last")))
+    await asyncio.create_task(locks.run("b", lambda: note("another key")))
+    may_end.set()
+
+    await asyncio.gather(holder, last)
+    assert events == ["another key", "holder", "last"]

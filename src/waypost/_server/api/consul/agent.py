@@ -95,7 +95,7 @@ from waypost._server.api.consul.nomad import (
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.auth.principals import PRINCIPAL, identity_name, is_allowed
+from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
@@ -499,12 +499,8 @@ async def peers(call: Call) -> BufferedResponse:
 async def register_service(call: Call) -> BufferedResponse:
     """Register or replace a service on the node. Existing checks keep their status."""
     want = wanted(await call.body(ServiceForm), call.namespace)
-    agent, locks = Agent(call), call.state.registering
-    await locks.acquire(key := (identity_name(PRINCIPAL.get()), agent.node, want.service_id))
-    try:
-        await _register_service(call, agent, want)
-    finally:
-        locks.release(key)
+    agent = Agent(call)
+    await call.in_turn(agent.node, want.service_id, partial(_register_service, call, agent, want))
     return _EMPTY
 
 

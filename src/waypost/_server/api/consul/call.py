@@ -268,6 +268,16 @@ class Call(msgspec.Struct):
             await self.written(done.revision)
         return done.revision
 
+    def in_turn(
+        self, node: NodeName, service_id: str, register: Callable[[], Awaitable[None]]
+    ) -> Awaitable[None]:
+        """Register a service after the identity's earlier registrations of that id have ended.
+
+        A registration removes the services that have the same id, so it must see the earlier ones.
+        """
+        key = identity_name(PRINCIPAL.get()), node, service_id
+        return self.state.registering.run(key, register)
+
     async def withdraw(self, node: NodeName, service_id: str = "") -> None:
         """Stop the last-resort calls to an expired service, or to all expired ones on a node."""
         await self.registry.withdraw_on_node(

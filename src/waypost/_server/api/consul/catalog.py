@@ -48,7 +48,7 @@ from waypost._server.api.consul.names import service_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.interop.split_meta import SPARE_KEY
-from waypost._server.registry.auth.principals import PRINCIPAL, identity_name, is_allowed
+from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.namespaces import short_name
 from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -221,13 +221,9 @@ async def register(call: Call) -> BufferedResponse:
         raise ConsulError(400, "Must provide address if SkipNodeUpdate is not set")
     if form.id and not is_uuid(form.id):
         raise ConsulError(400, f"Bad node ID: {form.id[:80]!r} is not a UUID")
-    service_id = form.service and (form.service.id or form.service.service or form.service.name)
-    locks = call.state.registering
-    await locks.acquire(key := (identity_name(PRINCIPAL.get()), form.node, service_id))
-    try:
-        await _register(call, form)
-    finally:
-        locks.release(key)
+    service = form.service or ServiceForm()
+    service_id = service.id or service.service or service.name
+    await call.in_turn(form.node, service_id, partial(_register, call, form))
     return call.plain(True)
 
 

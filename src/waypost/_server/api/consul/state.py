@@ -69,10 +69,6 @@ class ConsulState:
         """The state of every other datacenter, by name."""
         self.timed_indexes = TimedIndexes()
         self.registering = KeyLocks()
-        """A lock for each identity, node and service id.
-
-        A registration removes the services that have the same id, so it must see the earlier ones.
-        """
 
     def filtered_for(self, reads: ReadView) -> "ConsulState":
         """Return a copy that only exposes the data visible through ``reads``.

@@ -12,14 +12,12 @@ registration first reads the latest revision of the catalog, so that it cannot u
 Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
 
-import asyncio
 import contextlib
 import re
 import zlib
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, unquote
-from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -63,8 +61,9 @@ from waypost._server.interop.eureka.names import id_of, service_of
 from waypost._server.registry.auth.principals import require
 from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.key_locks import KeyLocks
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import Health, Instance, InstanceId, InstanceKey, ServiceName
+from waypost.model import Health, Instance, InstanceId, ServiceName
 from waypost.model._limits import EUREKA_BODY_BYTES_MAX
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
@@ -112,7 +111,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         self.features = features
         self.registry = features.registry
         self._view = CatalogView(self.reads) if view is None else view
-        self._registering = WeakValueDictionary[InstanceKey, asyncio.Lock]()
+        self._registering = KeyLocks()
         """A lock for each instance whose registration is in progress on this node."""
 
     def filtered_for(self, reads: ReadView) -> "EurekaApi":
@@ -215,8 +214,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         await self.reads.make_fresh(_LATEST)
         # The lock does not order registrations at different nodes. If the older one wins there, the
         # client's next heartbeat has a newer timestamp, and makes the client register again.
-        async with self._registering.setdefault((instance.service, instance.id), asyncio.Lock()):
-            await self._store_unless_older(instance, info)
+        store = partial(self._store_unless_older, instance, info)
+        await self._registering.run((instance.service, instance.id), store)
         return BufferedResponse.of(status_code=204)
 
     async def _store_unless_older(self, instance: Instance, info: InstanceInfo) -> None:
