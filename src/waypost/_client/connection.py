@@ -72,8 +72,6 @@ IDLE_LEASE_DEADLINES: Final = 2
 
 A shorter lease could expire before an idle client has detected a failure and reconnected.
 """
-PINGS_PER_LEASE: Final = 3
-"""The number of pings per lease that a silent node receives, so that one of them may be late."""
 ID_MAX: Final = 2**32 - 1
 """The largest frame id that fits the 32-bit field of the frame header."""
 TLS_TIMEOUT_FACTOR: Final = 3
@@ -429,7 +427,7 @@ class Connection(asyncio.Protocol):
         # TCP delivers an earlier ping, and more pings would add load to a node that is too busy.
         # Only a lease needs them, because the node may be alive although its responses are late.
         is_pending = self._pinged_at > self.last_contact_at
-        is_lease_due = 0 < self.lease_ms / 1000 / PINGS_PER_LEASE <= now - self._last_sent_at
+        is_lease_due = 0 < self.lease_ms / 1000 / wire.PINGS_PER_LEASE <= now - self._last_sent_at
         if now >= self._ping_at and (is_lease_due or not is_pending):
             self._pinged_at = now
             self.send_frame(wire.PING, 0)

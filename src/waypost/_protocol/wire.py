@@ -221,6 +221,8 @@ EXPIRED_MAX: Final = 256
 """The maximum number of expired instances per service. Consumers test a connection to each one."""
 PING_MS: Final = 1_000
 """The keep-alive interval. A client that expects a response pings after this much silence."""
+PINGS_PER_LEASE: Final = 3
+"""The number of ping intervals per lease. With three, one late ping does not end a session."""
 DEADLINE_MS: Final = 5_000
 """How long either side waits for an expected frame before disconnecting.
 

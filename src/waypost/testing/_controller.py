@@ -14,11 +14,10 @@ from urllib.parse import urlsplit
 from waypost._client.namespace import chosen_namespace
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.wire import DEADLINE_MS
+from waypost._protocol.wire import DEADLINE_MS, PINGS_PER_LEASE
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import Server
-from waypost._server.registry.sessions.leases import PINGS_PER_LEASE
 from waypost._server.registry.views.pull_watch import follow
 from waypost.errors import Invalid, UnknownInstance
 from waypost.model import HealthFilter, Instance, Query, Record, qualified, validate_service

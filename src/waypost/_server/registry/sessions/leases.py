@@ -26,15 +26,11 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Literal, NamedTuple, Protocol
 
 from waypost._protocol.commands import Command, Expire, Suspect
+from waypost._protocol.wire import PINGS_PER_LEASE
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
 from waypost._server.registry.sessions.eviction_pause import RECOVERY_NS, EvictionPause
 from waypost.model import Attachment, Record, SessionId
 
-PINGS_PER_LEASE: Final = 3
-"""The number of ping intervals per lease.
-
-With three intervals, a single lost ping does not cause the session to expire.
-"""
 API_RESPONSE_NS: Final = 1_000_000_000
 """How long to wait before updating a tracked session to match a change in the catalog.
 
