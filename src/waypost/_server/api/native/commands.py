@@ -29,7 +29,7 @@ from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.overrides import validate_override
 from waypost._server.features.traffic.routing import validate_split
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.incarnations import with_new_incarnation
+from waypost._server.registry.operations.incarnations import prepare_takeover
 from waypost.errors import Invalid
 from waypost.model import validate_instance, validate_instance_id, validate_service, validate_why
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
@@ -63,14 +63,14 @@ def prepare_commands(
     for place, command in enumerate(commands):
         if isinstance(command, Register):
             is_registering = True
-            commands[place] = with_new_incarnation(catalog, _registration(command, session))
+            commands[place] = prepare_takeover(catalog, _registration(command, session))
             continue
         if isinstance(command, RegisterChecked):
             is_registering = True
             validate_checks(command.checks)
             checks = checks_from(command.checks)
             checked = RegisterChecked(_registration(command.register, session), checks)
-            commands[place] = with_new_incarnation(catalog, checked)
+            commands[place] = prepare_takeover(catalog, checked)
         elif isinstance(command, CheckCommand):
             is_registering = True
             validate_check_command(command)

@@ -29,7 +29,7 @@ def validate_incarnation(
         unwrap(superseded(instance_id, incarnation, record.instance.incarnation))
 
 
-def with_new_incarnation(
+def prepare_takeover(
     catalog: Catalog, command: Register | RegisterChecked
 ) -> Register | RegisterChecked:
     """Prepare a registration that may take over the id of another process."""
@@ -38,7 +38,7 @@ def with_new_incarnation(
     if given.incarnation > REQUESTED_MAX and not _is_reached(catalog, given):
         unnumbered = replace(register, instance=replace(given, incarnation=0))
         is_plain = isinstance(command, Register)
-        return with_new_incarnation(
+        return prepare_takeover(
             catalog, unnumbered if is_plain else replace(command, register=unnumbered)
         )
     service = None if given.incarnation else catalog.services.by_name.get(given.service)

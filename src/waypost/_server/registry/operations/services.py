@@ -56,8 +56,8 @@ from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.metrics import MetricSources
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.incarnations import (
+    prepare_takeover,
     validate_incarnation,
-    with_new_incarnation,
     without_old_checks,
 )
 from waypost._server.registry.operations.writer import Done, Writer, check_write, write_for
@@ -75,7 +75,6 @@ from waypost._server.transport.fd_limits import Files
 from waypost.errors import (
     Denied,
     Rejected,
-    Superseded,
     Unavailable,
     UnknownInstance,
     UnknownService,
@@ -206,7 +205,7 @@ class NodeRegistry:
         has_new_address = row is None or not has_address_of(row, instance)
         if instance.incarnation:
             validate_incarnation(node.catalog, instance.service, instance.id, instance.incarnation)
-            command = with_new_incarnation(node.catalog, command)
+            command = prepare_takeover(node.catalog, command)
         elif row is not None and has_new_address:
             command = without_old_checks(node.catalog, command)
         commands: list[Command] = [command]
@@ -233,12 +232,6 @@ class NodeRegistry:
         # registration below.
         except UnknownSession:
             self.node.sessions.ended(session)
-        except Superseded:
-            if instance.incarnation:
-                raise
-            # Another process has just registered the same id through another node. Catch up with
-            # the log and retry below.
-            await self.node.barrier()
         return await self.register(
             instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
         )

@@ -59,6 +59,19 @@ async def test_concurrent_registrations_of_an_id_leave_one_service(
     assert server.node.catalog.services.instance_count == 1
 
 
+async def test_new_port_ends_a_drain_but_not_maintenance(server: LocalServer) -> None:
+    for name in ("drained", "maintained"):
+        await register(server, {"Name": name, "Port": 1})
+    await server.registry.drain("drained", "drained", 1)
+    await server.request("/v1/agent/service/maintenance/maintained?enable=true", method="PUT")
+
+    for name in ("drained", "maintained"):
+        await register(server, {"Name": name, "Port": 2})
+
+    for name, count in (("drained", 1), ("maintained", 0)):
+        assert len((await server.request(f"/v1/health/service/{name}?passing")).json()) == count
+
+
 async def test_agent_endpoints_are_scoped_to_their_node(server: LocalServer) -> None:
     await register(server, {"Name": "web", "Check": {"TTL": "1h"}}, headers=ON_WEB_1)
     await register(server, {"Name": "db"})
