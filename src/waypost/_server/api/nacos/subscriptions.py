@@ -69,7 +69,7 @@ class PushSubscription(ABC):
         """The approximate number of bytes that the subscription's names and filters use."""
         self.usage: Usage | None = None if principal is None else principal.usage
         self.client_info = client.client_info_of(principal)
-        self.is_due = self.is_cut_off = False
+        self.is_due = self.is_dropped = False
         self.push_id = ""
         """The id of the most recent push."""
         self.pushed_ns = 0
@@ -129,7 +129,7 @@ class ServiceSubscription(PushSubscription):
     def end(self) -> None:
         while self._watchers:
             watcher = self._watchers.pop()
-            watcher.is_cut_off = self.is_cut_off
+            watcher.is_dropped = self.is_dropped
             self._reads.end_watch(watcher)
 
     async def prepare(self) -> None:
@@ -217,10 +217,10 @@ class Subscriber:
             self._unacknowledged.pop(subscription.push_id, None)
             subscription.client_info.release_watch(subscription.usage, subscription.size)
 
-    def close(self, *, is_cut_off: bool) -> None:
-        """End all subscriptions. ``is_cut_off`` means that the node has closed the connection."""
+    def close(self, *, is_dropped: bool) -> None:
+        """End all subscriptions. ``is_dropped`` means that the node has closed the connection."""
         for key, subscription in list(self._subscriptions.items()):
-            subscription.is_cut_off = is_cut_off
+            subscription.is_dropped = is_dropped
             self.unsubscribe(key)
 
     def send(self, subscription: PushSubscription) -> None:

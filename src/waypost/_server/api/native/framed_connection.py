@@ -68,7 +68,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         "addresses",
         "client_info",
         "echoed",
-        "is_cut_off",
+        "is_dropped",
         "is_slow",
         "is_tls",
         "last_contact_ns",
@@ -97,7 +97,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.transport: asyncio.Transport | None = None
         self.is_tls = False
         self.is_slow = False
-        self.is_cut_off = False
+        self.is_dropped = False
         """Whether this node has ended the connection, although the client may still be running."""
         self.was_reset = False
         self.last_contact_ns = clock()
@@ -277,7 +277,7 @@ class FramedConnection(asyncio.Protocol, ABC):
             return
         self.fault(0, why)
         self.flush()
-        self._is_open, self.is_cut_off = False, True
+        self._is_open, self.is_dropped = False, True
         self._held_back.clear()
         try:
             transport.write_eof()
@@ -296,5 +296,5 @@ class FramedConnection(asyncio.Protocol, ABC):
     def abort(self) -> None:
         """Close the connection immediately, discarding any buffered data."""
         if self.transport is not None:
-            self.is_cut_off = True
+            self.is_dropped = True
             self.transport.abort()

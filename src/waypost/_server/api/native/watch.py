@@ -388,7 +388,7 @@ class NativeWatches:
 
     def end_all(self) -> None:
         for watch_id, native in list(self._open.items()):
-            native.watcher.is_cut_off = self._connection.is_cut_off
+            native.watcher.is_dropped = self._connection.is_dropped or self._connection.is_slow
             self.end(watch_id)
 
 

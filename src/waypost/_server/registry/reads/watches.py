@@ -12,7 +12,7 @@ sites use such watches, and would send ordinary calls to a lane.
 A drain waits until every watcher of the service has confirmed the drain's revision, including the
 watchers that begin meanwhile. A native client confirms only on request, so that other changes cost
 the node no read. The request follows the revision, so it waits while the watcher is lagging. A
-watcher that the node disconnects meanwhile has not confirmed, so the drain waits for its deadline.
+watcher that the node disconnects meanwhile, or that ends while it is lagging, has not confirmed.
 
 A watcher that moves here from another node may be ahead of this node's catalog. It never receives
 duplicate changes or an older state.
@@ -142,7 +142,7 @@ class Watcher:
         "awaited",
         "confirms",
         "is_active",
-        "is_cut_off",
+        "is_dropped",
         "is_lagging",
         "only",
         "reader",
@@ -176,7 +176,7 @@ class Watcher:
         self.seen = 0
         """The highest confirmed revision. The client has usually applied later ones too."""
         self.is_lagging = False
-        self.is_cut_off = False
+        self.is_dropped = False
         """Whether the node has disconnected the client, which keeps calling the same instances."""
         self.is_active = False
         """True for the watch of a client until it ends, and False for an internal watch."""
@@ -309,7 +309,7 @@ class Watches:
             watchers.pop(watcher, None)
             if not watchers:
                 del by_service[watcher.service]
-        if not watcher.is_cut_off:
+        if not (watcher.is_dropped or watcher.is_lagging):
             for barrier in self._barriers:
                 barrier.waiting.discard(watcher)
             self._release()
