@@ -325,9 +325,10 @@ class _Relay:
             async with room_for(size, self._client_info):
                 data = await tunnel.read_body(size)
                 await pause(Priority.INPUT)
-                await self._context.write(data)
+                # Record first, because a client that exits after this response cancels the task.
                 if self._selected is not None and self._default == self._session.namespace.name:
                     await self._cache.record(
                         data, self._token, self._selected, self._request, self._followed
                     )
+                await self._context.write(data)
             del data
