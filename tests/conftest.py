@@ -61,6 +61,14 @@ def loop_factory(request: pytest.FixtureRequest) -> Callable[[], asyncio.Abstrac
     return asyncio.new_event_loop
 
 
+@pytest.fixture(autouse=True)
+def _forget_served_names() -> None:
+    """Keep a server hook of an earlier test from naming this test's consumers."""
+    from waypost._client import consumer_name
+
+    consumer_name.served.clear()
+
+
 @pytest.fixture(autouse=True, scope="module")
 def _freeze_survivors() -> None:
     """Exclude everything that outlives a test module from garbage collection.

@@ -22,13 +22,11 @@ from starlette.testclient import TestClient
 import waypost
 from tests.support.processes import Process, run_process
 from tests.support.waiting import wait_until
-from waypost._client import consumer_name
 from waypost.integrations._inbound import first_request
 
 
 @pytest.fixture(autouse=True)
-def reset_hooks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(consumer_name, "served", [])
+def reset_hooks() -> Iterator[None]:
     yield
     first_request.note_call("orders")
 

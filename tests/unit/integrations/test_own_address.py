@@ -20,7 +20,7 @@ from starlette.applications import Starlette
 
 import waypost
 from tests.support.waiting import poll_until
-from waypost._client import consumer_name, own_host
+from waypost._client import own_host
 from waypost.integrations._inbound import first_request, measured_apps, own_address, own_sockets
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredWsgi
@@ -34,8 +34,7 @@ from waypost.integrations._inbound.own_address import (
 
 
 @pytest.fixture(autouse=True)
-def reset_hooks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(consumer_name, "served", [])
+def reset_hooks() -> Iterator[None]:
     yield
     for service in ("orders", "shop"):
         first_request.note_call(service)
