@@ -69,7 +69,9 @@ class ServicesModel:
         if kind == "register":
             if operation.back is not None and operation.result != OK:
                 return None
-            health = "draining" if held is not None and held[2] == "draining" else "passing"
+            # The value is the port, and a new address starts an incarnation without the drain.
+            is_drained = held is not None and held[1:] == (operation.args[1], "draining")
+            health = "draining" if is_drained else "passing"
             row = (name, operation.args[1], health)
             return (*state[:at], row, *state[at + (held is not None) :])
         if held is None:

@@ -56,12 +56,7 @@ def random_history(
         result = "ok"
         if kind == "register":
             args = (name, f"v{number}")
-            health = (
-                registered[name][1]
-                if name in registered and registered[name][1] == "draining"
-                else "passing"
-            )
-            registered[name] = (f"v{number}", health)
+            registered[name] = (f"v{number}", "passing")
         elif name not in registered:
             result = UNKNOWN
             args = args if kind == "deregister" else (name, "critical")

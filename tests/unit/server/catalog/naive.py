@@ -62,9 +62,9 @@ class Naive:
             incarnation = incarnation or self._new()
         elif incarnation == 0:
             orphan = (given.service, given.id) in self.queue
-            incarnation = (
-                self._new() if orphan or held["session"] != command.session else held["incarnation"]
-            )
+            has_moved = held["content"][:2] != (given.host, given.port)
+            is_new = orphan or has_moved or held["session"] != command.session
+            incarnation = self._new() if is_new else held["incarnation"]
         elif incarnation < held["incarnation"]:
             return "superseded"
         elif (
