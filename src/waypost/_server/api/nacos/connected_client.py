@@ -232,7 +232,7 @@ class ConnectedClient(GrpcConnection):
         for client_info in self.client_info, *self._users.values():
             client_info.leave()
         if self._subscriber is not None:
-            self._subscriber.close(is_dropped=self.is_dropped)
+            self._subscriber.close(is_dropped=self.is_dropped or self.client_info.was_displaced)
             self._subscriber = None
         if self._standby is not None:
             self._standby.close()

@@ -387,8 +387,12 @@ class NativeWatches:
             scheduler().defer(self.catch_up, account=self._connection.client_info.account)
 
     def end_all(self) -> None:
+        """End all watches. A drain keeps waiting for them if the client may still be running."""
+        connection = self._connection
         for watch_id, native in list(self._open.items()):
-            native.watcher.is_dropped = self._connection.is_dropped or self._connection.is_slow
+            native.watcher.is_dropped = (
+                connection.is_dropped or connection.is_slow or connection.client_info.was_displaced
+            )
             self.end(watch_id)
 
 

@@ -33,6 +33,7 @@ class Holder(ABC):
         "protocol",
         "refuse",
         "transport",
+        "was_displaced",
     )
 
     def __init__(self, holdings: "Holdings", protocol: str) -> None:
@@ -46,6 +47,8 @@ class Holder(ABC):
         self.transport: asyncio.BaseTransport | None = None
         self.refuse: Callable[[], bool] | None = None
         """A function that refuses the current request and closes, or returns False if it cannot."""
+        self.was_displaced = False
+        """Whether this node has closed the connection to make room for another one."""
 
     @property
     @abstractmethod
@@ -173,6 +176,7 @@ class Holder(ABC):
         """Close the connection and release its resources. Return False if that is not possible."""
         if self.transport is None or (self.refuse is not None and not self.refuse()):
             return False
+        self.was_displaced = True
         if self.refuse is None:
             cast("asyncio.WriteTransport", self.transport).abort()
         self.leave()

@@ -400,6 +400,21 @@ async def test_watcher_that_is_dropped_as_idle_has_not_seen_a_drain(native: Nati
     assert len(native.server.connections) == 1
 
 
+async def test_displaced_watcher_has_not_seen_a_drain(native: NativeHarness) -> None:
+    watcher = await native.connect()
+    (connection,) = native.server.connections
+    peer = await native.connect()
+    await peer.register("orders", "o-1")
+    watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await watcher.receive(wire.SNAPSHOT, 7)
+
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", CONFIRMATION_MS))
+    await watcher.receive(wire.CHANGES, 7)
+    assert connection.client_info.give_way()
+
+    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
+
+
 async def test_disconnected_watcher_does_not_delay_a_drain(native: NativeHarness) -> None:
     peer, watcher = await native.connect(), await native.connect()
     await peer.register("orders", "o-1")
