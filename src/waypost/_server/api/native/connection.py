@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import Final, cast
+from typing import cast
 
 import msgspec
 
@@ -16,7 +16,7 @@ from waypost._protocol import wire
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._server.api.native.agent_apis import AgentApis
-from waypost._server.api.native.framed_connection import FramedConnection
+from waypost._server.api.native.framed_connection import SILENT_MS, FramedConnection
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.features.container import Features
@@ -37,13 +37,6 @@ from waypost.model import validate_namespace
 from waypost.model._limits import REQUEST_BYTES_MAX
 
 log = logging.getLogger("waypost.api.native")
-
-SILENT_MS: Final = 2_500
-"""The idle time after which the server pings a client.
-
-Connections are checked once a second, so an idle client receives a ping every three seconds. That
-is just before the client or the default lease would cause one, which costs more.
-"""
 
 
 class NativeConnection(FramedConnection):

@@ -33,8 +33,12 @@ WRITES_UNDER_WAY_MAX: Final = 1_024
 The limit bounds the memory that one client can use, and is high enough for clients that pipeline
 many writes.
 """
-_PING_AGAIN_NS: Final = 2_500_000_000
-"""The time after which an unanswered ping is repeated. An idle client is pinged about as often."""
+SILENT_MS: Final = 2_500
+"""The idle time after which the server pings a client, or repeats an unanswered ping.
+
+Connections are checked once a second, so an idle client receives a ping every three seconds. That
+is just before the client or the default lease would cause one, which costs more.
+"""
 _FRAME_BYTES: Final = 128
 """The approximate memory that a small request uses while it waits to be handled."""
 _RECORD_BYTES: Final = 16 << 10
@@ -196,7 +200,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         """
         self._extend_idle_deadline()
         now_ns = self._clock()
-        is_pending = self._pinged_ns > max(self.last_contact_ns, now_ns - _PING_AGAIN_NS)
+        is_pending = self._pinged_ns > max(self.last_contact_ns, now_ns - SILENT_MS * 1_000_000)
         if ping_id or not is_pending:
             self._pinged_ns = now_ns
             self.send(wire.PING, ping_id)
