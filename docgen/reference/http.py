@@ -78,7 +78,8 @@ def page() -> Iterator[str]:
     yield "## Errors"
     yield (
         f"An error is an RFC 9457 problem document with the content type `{PROBLEM_TYPE}`, unless "
-        "the request is not valid HTTP. [Errors](errors.md) explains each code."
+        "the node ends the connection because the request is not valid HTTP or was interrupted. "
+        "[Errors](errors.md) explains each code."
     )
     yield structs.table(Problem, has_defaults=False)
     yield _HOST_NAMES.format(domains=codes((*PRIVATE_DOMAINS, *DOMAINS)))
