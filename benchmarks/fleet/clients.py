@@ -22,6 +22,7 @@ from waypost._client import channel
 from waypost._client.connect import connect_options
 from waypost._client.connection import Connection, open_connection
 from waypost._client.core import open_core
+from waypost._client.registry import core_of
 from waypost._client.thread import client_loop_of
 
 STARTING_MAX = 20
@@ -71,11 +72,15 @@ class Fleet:
         self._writer: waypost.Registry | None = None
         self._port = 9  # Nothing listens on the discard port.
         self._changes = self._removed = 0
+        self._detects_pauses = True
         self._counting: asyncio.Task[None]
 
     async def _client(self) -> waypost.Registry:
-        client = waypost.connect(self._address, cache_dir=None, timeout=TIMEOUT_S)
-        return await self._stack.enter_async_context(client)
+        connecting = waypost.connect(self._address, cache_dir=None, timeout=TIMEOUT_S)
+        client = await self._stack.enter_async_context(connecting)
+        if not self._detects_pauses:
+            core_of(client).pauses.close()
+        return client
 
     async def _register(self, client: waypost.Registry, service: str, n: int, ttl: int) -> None:
         await client.register(
@@ -121,7 +126,12 @@ class Fleet:
             await anext(watch)
 
     async def pace(self) -> None:
-        """Let the clients reconnect in turns, instead of all at once."""
+        """Let the clients reconnect in turns, and keep them from detecting pauses.
+
+        Each client would take one slow iteration of the shared event loop for a pause of its own
+        process. Their checks would then slow down the loop even more.
+        """
+        self._detects_pauses = False
         setattr(channel, "open_connection", _open_in_turn)  # noqa: B010
 
     async def pin(self) -> None:
