@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -98,3 +99,16 @@ async def test_client_skips_its_address_test_if_the_node_has_no_room(
         await registry.register("orders", port=80)
 
         await asyncio.gather(*registry._session._verifying)
+
+
+async def test_closed_connection_does_not_keep_its_tls_state(server: LocalServer) -> None:
+    line = connection_string_for(server, await allow(server, "orders"))
+    async with client_of(line) as registry:
+        await registry.register("orders", host="127.0.0.1", port=9)
+        present = server.registry.connection_tracker.present
+        (client,) = (each for each in present if each.principal and each.transport)
+        assert client.transport is not None
+        tls = weakref.ref(client.transport.get_extra_info("ssl_object"))
+
+    await wait_until(lambda: tls() is None, "the TLS state is freed")
+    assert client not in present

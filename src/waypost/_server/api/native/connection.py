@@ -155,6 +155,9 @@ class NativeConnection(FramedConnection):
         self.transport = None
         self._reader = FrameReader(0)
         self.client_info.leave()
+        # This object is part of a cycle, and may wait minutes for the garbage collector. The TLS
+        # state, which is most of its memory, must not wait with it.
+        self.client_info.transport = None
         self._on_close(self)
         self._node.clients.disconnected()
 
