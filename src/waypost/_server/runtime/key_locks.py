@@ -3,6 +3,7 @@
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import AbstractContextManager
 
 
 class KeyLocks:
@@ -12,10 +13,19 @@ class KeyLocks:
         self._waiting: dict[Hashable, deque[asyncio.Future[None]] | None] = {}
         """The waiters for each key that is locked."""
 
-    async def run(self, key: Hashable, work: Callable[[], Awaitable[None]]) -> None:
-        """Perform some work after all earlier work on the same key has ended."""
+    async def run(
+        self,
+        key: Hashable,
+        work: Callable[[], Awaitable[None]],
+        while_waiting: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        """Perform some work after all earlier work on the same key has ended.
+
+        ``while_waiting`` returns the context in which the task waits, if it has to.
+        """
         if key in self._waiting:
-            await self._wait(key)
+            with while_waiting():
+                await self._wait(key)
         else:
             self._waiting[key] = None
         try:

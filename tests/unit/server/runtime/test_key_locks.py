@@ -1,6 +1,7 @@
 """Tasks that work on the same key take turns."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
@@ -22,10 +23,10 @@ async def test_canceled_waiter_passes_the_lock_on(has_turn: bool) -> None:
     async def note(name: str) -> None:
         events.append(name)
 
-    holder = asyncio.create_task(locks.run("a", hold))
-    canceled = asyncio.create_task(locks.run("a", lambda: note("canceled")))
-    last = asyncio.create_task(locks.run("a", lambda: note("last")))
-    await asyncio.create_task(locks.run("b", lambda: note("another key")))
+    holder = asyncio.create_task(locks.run("a", hold, nullcontext))
+    canceled = asyncio.create_task(locks.run("a", lambda: note("canceled"), nullcontext))
+    last = asyncio.create_task(locks.run("a", lambda: note("last"), nullcontext))
+    await asyncio.create_task(locks.run("b", lambda: note("another key"), nullcontext))
     may_end.set()
 
     await asyncio.gather(holder, last)

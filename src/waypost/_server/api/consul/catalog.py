@@ -221,9 +221,11 @@ async def register(call: Call) -> BufferedResponse:
         raise ConsulError(400, "Must provide address if SkipNodeUpdate is not set")
     if form.id and not is_uuid(form.id):
         raise ConsulError(400, f"Bad node ID: {form.id[:80]!r} is not a UUID")
-    service = form.service or ServiceForm()
-    service_id = service.id or service.service or service.name
-    await call.in_turn(form.node, service_id, partial(_register, call, form))
+    if (service := form.service) is None:
+        await _register(call, form)
+    else:
+        service_id = service.id or service.service or service.name
+        await call.in_turn(form.node, service_id, partial(_register, call, form))
     return call.plain(True)
 
 

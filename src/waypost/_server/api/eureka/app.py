@@ -215,7 +215,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         # The lock does not order registrations at different nodes. If the older one wins there, the
         # client's next heartbeat has a newer timestamp, and makes the client register again.
         store = partial(self._store_unless_older, instance, info)
-        await self._registering.run((instance.service, instance.id), store)
+        await self._registering.run((instance.service, instance.id), store, request.held_back)
         return BufferedResponse.of(status_code=204)
 
     async def _store_unless_older(self, instance: Instance, info: InstanceInfo) -> None:

@@ -8,6 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.nodes import LocalServer
+from tests.support.waiting import wait_until
+from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.names import is_plain_id, qualified_id
 from waypost.model import validate_instance_id
 
@@ -70,6 +72,34 @@ async def test_new_port_ends_a_drain_but_not_maintenance(server: LocalServer) ->
 
     for name, count in (("drained", 1), ("maintained", 0)):
         assert len((await server.request(f"/v1/health/service/{name}?passing")).json()) == count
+
+
+async def test_registration_is_canceled_if_its_client_leaves_before_its_turn(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write, writes, may_write = Call.write, list[Call](), asyncio.Event()
+
+    async def slow_write(call: Call, *arguments: Any, **options: Any) -> int:
+        writes.append(call)
+        await may_write.wait()
+        return await write(call, *arguments, **options)
+
+    monkeypatch.setattr(Call, "write", slow_write)
+    first = asyncio.create_task(register(server, {"Name": "web"}))
+    await wait_until(lambda: len(writes) == 1)
+    reader, writer = await asyncio.open_connection(*server.host_and_port("http"))
+    head = f"PUT {REGISTER} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n"
+    writer.write(head.encode() + b'{"Name":"web"}')
+    await services(server)  # The node has read the second registration by now.
+    writer.transport.abort()
+    await reader.read()
+    await wait_until(lambda: len(server.registry.connection_tracker.present) == 2)
+
+    may_write.set()
+    await first
+    await register(server, {"Name": "web"})
+
+    assert len(writes) == 2
 
 
 async def test_agent_endpoints_are_scoped_to_their_node(server: LocalServer) -> None:
