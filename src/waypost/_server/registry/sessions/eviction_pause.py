@@ -199,8 +199,8 @@ class EvictionPause:
     def may_be_alive(self, subject: Subject) -> bool:
         """Return True if a subject that has lost its connection should get its whole lease.
 
-        That is the case if it may be kept afterward, or if others fell silent with it. A node
-        cannot test the ports of many providers within their grace period.
+        A subject gets the lease if it is irreplaceable, or if enough providers fell silent with it.
+        A node cannot test the ports of many providers within their grace period.
         """
         silence = self._silences.get(subject)
         if silence is None:
