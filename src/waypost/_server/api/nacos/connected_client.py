@@ -232,7 +232,7 @@ class ConnectedClient(GrpcConnection):
         for client_info in self.client_info, *self._users.values():
             client_info.leave()
         if self._subscriber is not None:
-            self._subscriber.close(is_dropped=self.is_dropped or self.client_info.was_displaced)
+            self._subscriber.close(is_dropped=self.client_info.is_dropped or self.was_reset)
             self._subscriber = None
         if self._standby is not None:
             self._standby.close()
@@ -250,7 +250,7 @@ class ConnectedClient(GrpcConnection):
     def send_away(self) -> None:
         """Close the connection to make the client reconnect. Its instances stay registered."""
         if not self.is_closed:
-            self._keeps_instances = self.is_dropped = True
+            self._keeps_instances = self.client_info.is_dropped = True
             self.close()
 
     def hold_unread(self, size: int) -> None:

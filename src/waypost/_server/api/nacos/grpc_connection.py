@@ -122,8 +122,6 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._clock = clock
         self.last_contact_ns = clock()
         self.is_closed = False
-        self.is_dropped = False
-        """Whether this node has ended the connection, although the client may still be running."""
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._stream = 0
         self._expected: set[int] = set()
@@ -221,7 +219,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
             log.debug("closing %s: %s", self._transport.get_extra_info("peername"), error)
         else:
             log.error("Unexpected error on a Nacos gRPC connection.", exc_info=error)
-        self.is_dropped = True
+        self.client_info.is_dropped = True
         self.close()
 
     # Receiving

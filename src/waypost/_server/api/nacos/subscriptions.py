@@ -218,7 +218,7 @@ class Subscriber:
             subscription.client_info.release_watch(subscription.usage, subscription.size)
 
     def close(self, *, is_dropped: bool) -> None:
-        """End all subscriptions. ``is_dropped`` means that the node has closed the connection."""
+        """End all subscriptions. ``is_dropped`` means that the client may still be running."""
         for key, subscription in list(self._subscriptions.items()):
             subscription.is_dropped = is_dropped
             self.unsubscribe(key)

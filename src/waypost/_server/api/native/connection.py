@@ -142,6 +142,8 @@ class NativeConnection(FramedConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_open, self.transport = False, None
         self.was_reset = exc is not None
+        # A NAT gateway that has forgotten a connection resets it, although the client is running.
+        self.client_info.is_dropped |= self.was_reset or self.is_slow
         self._held_back.clear()
         self._scheduler.call(self._release, Priority.INPUT)
 

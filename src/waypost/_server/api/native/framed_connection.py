@@ -72,7 +72,6 @@ class FramedConnection(asyncio.Protocol, ABC):
         "addresses",
         "client_info",
         "echoed",
-        "is_dropped",
         "is_slow",
         "is_tls",
         "last_contact_ns",
@@ -101,8 +100,6 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.transport: asyncio.Transport | None = None
         self.is_tls = False
         self.is_slow = False
-        self.is_dropped = False
-        """Whether this node has ended the connection, although the client may still be running."""
         self.was_reset = False
         self.last_contact_ns = clock()
         self._pinged_ns = self.last_contact_ns
@@ -281,7 +278,7 @@ class FramedConnection(asyncio.Protocol, ABC):
             return
         self.fault(0, why)
         self.flush()
-        self._is_open, self.is_dropped = False, True
+        self._is_open, self.client_info.is_dropped = False, True
         self._held_back.clear()
         try:
             transport.write_eof()
@@ -300,5 +297,5 @@ class FramedConnection(asyncio.Protocol, ABC):
     def abort(self) -> None:
         """Close the connection immediately, discarding any buffered data."""
         if self.transport is not None:
-            self.is_dropped = True
+            self.client_info.is_dropped = True
             self.transport.abort()

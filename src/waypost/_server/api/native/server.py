@@ -161,6 +161,7 @@ class NativeServer:
             self._send_going(len(self._to_notify))
             await self._until_left(_GOING_S)
         for connection in self.connections:
+            connection.client_info.is_dropped = True
             connection.close()
         await self._until_left(_FLUSHING_S)
         self._has_stopped = True

@@ -388,11 +388,8 @@ class NativeWatches:
 
     def end_all(self) -> None:
         """End all watches. A drain keeps waiting for them if the client may still be running."""
-        connection = self._connection
         for watch_id, native in list(self._open.items()):
-            native.watcher.is_dropped = (
-                connection.is_dropped or connection.is_slow or connection.client_info.was_displaced
-            )
+            native.watcher.is_dropped = self._connection.client_info.is_dropped
             self.end(watch_id)
 
 

@@ -690,7 +690,7 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
 
     If ``unseen`` is 0 and ``unreached`` is empty, no watcher sends new requests to the instance.
     Clients that poll or cache, such as Consul and Eureka clients, are not counted. Neither is a
-    native or HTTP watcher that had lost its connection before the drain.
+    native or HTTP watcher that had lost its connection before the drain, or closes it meanwhile.
     """
 
     revision: Revision

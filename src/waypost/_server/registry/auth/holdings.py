@@ -30,10 +30,10 @@ class Holder(ABC):
         "_holdings",
         "_unread",
         "_usage",
+        "is_dropped",
         "protocol",
         "refuse",
         "transport",
-        "was_displaced",
     )
 
     def __init__(self, holdings: "Holdings", protocol: str) -> None:
@@ -47,8 +47,11 @@ class Holder(ABC):
         self.transport: asyncio.BaseTransport | None = None
         self.refuse: Callable[[], bool] | None = None
         """A function that refuses the current request and closes, or returns False if it cannot."""
-        self.was_displaced = False
-        """Whether this node has closed the connection to make room for another one."""
+        self.is_dropped = False
+        """Whether the connection has ended in a way that the client may not have noticed.
+
+        The client may then still call the instances that it knows, so a drain waits for it.
+        """
 
     @property
     @abstractmethod
@@ -176,7 +179,7 @@ class Holder(ABC):
         """Close the connection and release its resources. Return False if that is not possible."""
         if self.transport is None or (self.refuse is not None and not self.refuse()):
             return False
-        self.was_displaced = True
+        self.is_dropped = True
         if self.refuse is None:
             cast("asyncio.WriteTransport", self.transport).abort()
         self.leave()
@@ -185,6 +188,7 @@ class Holder(ABC):
     def leave(self) -> None:
         """Release all resources. Call this method after the connection has closed."""
         self._count_for(None)
+        self.is_dropped |= self._unread is not None
         self.note_unread(0)
         while self._held:
             what, (usage, size) = self._held.popitem()

@@ -12,7 +12,7 @@ sites use such watches, and would send ordinary calls to a lane.
 A drain waits until every watcher of the service has confirmed the drain's revision, including the
 watchers that begin meanwhile. A native client confirms only on request, so that other changes cost
 the node no read. The request follows the revision, so it waits while the watcher is lagging. A
-watcher that the node disconnects meanwhile, or that ends while it is lagging, has not confirmed.
+watcher that is disconnected by the node or by a reset, or ends while lagging, has not confirmed.
 
 A watcher that moves here from another node may be ahead of this node's catalog. It never receives
 duplicate changes or an older state.
@@ -177,7 +177,7 @@ class Watcher:
         """The highest confirmed revision. The client has usually applied later ones too."""
         self.is_lagging = False
         self.is_dropped = False
-        """Whether the node has disconnected the client, which keeps calling the same instances."""
+        """Whether the client has lost its connection, and may keep calling the same instances."""
         self.is_active = False
         """True for the watch of a client until it ends, and False for an internal watch."""
 

@@ -400,7 +400,10 @@ async def test_watcher_that_is_dropped_as_idle_has_not_seen_a_drain(native: Nati
     assert len(native.server.connections) == 1
 
 
-async def test_displaced_watcher_has_not_seen_a_drain(native: NativeHarness) -> None:
+@pytest.mark.parametrize("end", ["displaced", "reset"])
+async def test_watcher_that_loses_its_connection_has_not_seen_a_drain(
+    native: NativeHarness, end: str
+) -> None:
     watcher = await native.connect()
     (connection,) = native.server.connections
     peer = await native.connect()
@@ -410,20 +413,24 @@ async def test_displaced_watcher_has_not_seen_a_drain(native: NativeHarness) -> 
 
     frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", CONFIRMATION_MS))
     await watcher.receive(wire.CHANGES, 7)
-    assert connection.client_info.give_way()
+    if end == "reset":
+        watcher.reset()
+    else:
+        assert connection.client_info.give_way()
 
     assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
 
 
-async def test_disconnected_watcher_does_not_delay_a_drain(native: NativeHarness) -> None:
+async def test_watcher_that_leaves_does_not_delay_a_drain(native: NativeHarness) -> None:
     peer, watcher = await native.connect(), await native.connect()
     await peer.register("orders", "o-1")
     watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await watcher.receive(wire.SNAPSHOT, 7)
 
     frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
-    await peer.fence()
-    watcher.abort()
+    await watcher.receive(wire.CHANGES, 7)
+    await watcher.fence()  # Unread data would turn the close into a reset.
+    watcher.close()
 
     assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(
         2, 1, 0, ()
