@@ -48,6 +48,7 @@ def keys(c):
 
 
 def waiting(c, another):
+    c.kv.put("wait", "later")  # A missing key has the index of the latest write to any key.
     index, _ = c.kv.get("wait")
     found = []
 
