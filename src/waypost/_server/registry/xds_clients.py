@@ -17,7 +17,7 @@ import logging
 import secrets
 from collections.abc import Collection
 from hashlib import blake2b
-from itertools import takewhile
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -79,6 +79,8 @@ class _Client(msgspec.Struct, frozen=True, array_like=True, gc=False):
     A stream inherits the number from its predecessor, whose node may have stopped too soon.
     """
     seeks_until_ms: int = 0
+    origin: str = ""
+    """The id of the first stream in the series of quick reconnections that has led to this one."""
 
 
 _decode_message: Final = msgspec.msgpack.Decoder(tuple[str, str, list[_Client]]).decode
@@ -252,6 +254,11 @@ class XdsClients:
         for client in sorted(self._cut_off(self._clients), key=lambda each: -each.predecessors):
             by_name.setdefault((client.identity, client.name), []).append(client)
         alive, now_ms = self._live_runs(), self._now_ms()
+        by_origin = {
+            (each.identity, each.origin): each
+            for each in chain.from_iterable(by_name.values())
+            if each.origin and each.run not in alive
+        }
 
         def sought(client: _Client) -> int:
             return client.predecessors if now_ms < client.seeks_until_ms else 0
@@ -267,18 +274,26 @@ class XdsClients:
             candidates = (each for each in others if each.id != stream)
             if not client.predecessors:
                 # If nodes stop in quick succession, this node may learn of a stream in between
-                # only after it has replaced the one that the stream in between was seeking.
+                # only after it has replaced the one that the stream in between was seeking, or
+                # had replaced too.
+                twin = by_origin.pop((client.identity, client.origin), None)
                 candidates = (
                     each
-                    for each in takewhile(lambda each: each.predecessors, candidates)
-                    if each.run not in alive and sought(each)
+                    for each in chain(
+                        takewhile(lambda each: each.predecessors, candidates),
+                        [twin] if twin and self._clients[twin.id].state != _GONE else [],
+                    )
+                    if each.run not in alive and (sought(each) or each is twin)
                     if each.seeks_until_ms <= client.seeks_until_ms
                 )
             if before := next(candidates, None):
                 others.remove(before)
                 before = self._clients[before.id]
                 self._change(replace(before, state=_GONE, predecessors=0))
-                self._change(replace(client, predecessors=client.predecessors - 1 + sought(before)))
+                left = max(0, client.predecessors - 1 + sought(before))
+                inherited = before.origin if now_ms < before.seeks_until_ms else ""
+                origin = client.origin or inherited or before.id
+                self._change(replace(client, predecessors=left, origin=origin))
 
     def _renew_and_expire(self) -> None:
         now_ms = self._now_ms()

@@ -250,6 +250,23 @@ async def test_client_resumes_before_its_second_node_counts_as_stopped(
     assert await table.wait_for("web", 0) == processes - 1
 
 
+@pytest.mark.parametrize("processes", [1, 2])
+async def test_two_nodes_replace_the_same_stream(server: LocalServer, processes: int) -> None:
+    table = server.registry.xds_clients
+    for number in range(processes):
+        table.put(f"first {number}", "", "frontend", ["web"])
+        table.end(f"first {number}", is_cut_off=True)
+    table.put("third", "", "frontend", ["web"], is_resumed=True)
+    table._find_predecessors()
+
+    # A node that has stopped since had made the same choice for the stream in between.
+    table._merge([replace(table._clients["third"], id="second", run="stopped")])
+    for _ in range(3):
+        table._find_predecessors()
+
+    assert await table.wait_for("web", 0) == processes - 1
+
+
 async def test_client_cannot_resume_the_stream_of_another_identity(server: LocalServer) -> None:
     table = server.registry.xds_clients
     table.put("first", "shop", "frontend", ["web"])
