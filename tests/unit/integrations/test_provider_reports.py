@@ -265,7 +265,8 @@ async def grpc_provider(
         server = create(threads, interceptors=[load] if load else [])
         for name in ("t.T", "t.Generic", "grpc.health.v1.Health"):
             server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, methods)])
-        server.add_registered_method_handlers("t.T", methods)
+        if hasattr(server, "add_registered_method_handlers"):  # The oldest grpcio lacks it.
+            server.add_registered_method_handlers("t.T", methods)
         port = server.add_insecure_port("127.0.0.1:0")
         options = {"port": port, "load": load, "registry": reports.address, "version": "7"}
         if style == "blocking":
@@ -290,6 +291,7 @@ async def grpc_provider(
 async def test_grpc_server_reports_its_calls(
     style: str, has_interceptor: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """``make test-floors`` runs this with grpcio 1.49.1, whose asyncio ``code()`` is a number."""
     methods = grpc_methods(style)
     async with (
         provider_reports() as reports,

@@ -33,6 +33,13 @@ _ORCA: Final = struct.Struct("<BdBdBd")
 Each field is encoded as a one-byte tag followed by a double.
 """
 _KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
+_FAILURES: Final[dict[object, str]] = {
+    key: code.name
+    for code in grpc.StatusCode
+    if code is not grpc.StatusCode.OK
+    for key in (code, code.value[0])
+}
+"""The name of each status except OK. An asyncio server of grpcio 1.49 gives a status's number."""
 
 
 class CallMeter(LoadMeter):
@@ -104,9 +111,8 @@ class CallMeter(LoadMeter):
             status = None if isinstance(error, grpc.aio.InternalError) else EXCEPTION
             raise
         finally:
-            code = context.code()
-            if isinstance(code, grpc.StatusCode) and code is not grpc.StatusCode.OK:
-                request.respond(code.name)
+            if failure := _FAILURES.get(context.code()):
+                request.respond(failure)
             elif status is not None and (not hasattr(context, "is_active") or context.is_active()):
                 request.respond(status)
             request.end()
