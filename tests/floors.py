@@ -32,13 +32,19 @@ TEST_TOOLS = (
     "pytest-timeout",
     "pytest-xdist",
     "hypothesis",
+    "celery",
+    "dnspython",
     "opentelemetry-sdk",
     "gevent",
     "h2",
     "starlette",
+    "websockets",
     "xds-protos==1.58.0",  # Newer versions would upgrade grpcio and protobuf.
 )
-NEEDS_FRAMEWORKS = "tests/system/integrations/test_asgi_hook.py"
+NEEDS_FRAMEWORKS = (
+    "tests/system/integrations/test_asgi_hook.py",
+    "tests/system/integrations/test_lanes.py",
+)
 """These tests import web frameworks, which would upgrade the packages under test."""
 
 
@@ -164,7 +170,8 @@ def check_floors(python: Path, wheel: Path) -> None:
         run(python, "-c", f"import waypost._server.sync.backends.{stage.sync_backend}")
         # Old releases use APIs that Python has deprecated since.
         options = ("-W", "ignore::DeprecationWarning", "--numprocesses", str(stage.workers))
-        selection = ("-m", "not prove", "-k", stage.keywords, "--ignore", NEEDS_FRAMEWORKS)
+        ignored = (f"--ignore={path}" for path in NEEDS_FRAMEWORKS)
+        selection = ("-m", "not prove", "-k", stage.keywords, *ignored)
         run(python, *PYTEST, *options, *selection, *stage.tests)
 
 

@@ -88,6 +88,8 @@ async def converse(client: str, balancer: waypost.Balancer, ending: str) -> None
 @pytest.mark.parametrize("client", CLIENTS)
 async def test_consumer_counts_a_websocket_by_its_ending(client: str) -> None:
     """aiohttp 3.14's ``close_code`` cannot be used, because ``receive`` sets 1000 for a drop."""
+    if client.startswith("httpx2") and not hasattr(httpx2.Client, "websocket"):
+        pytest.skip("This version of httpx2 has no WebSocket client.")
     async with websocket_server() as balancer:
         for ending, status in (STATUSES | {"drop": "reset", "leave": ""}).items():
             counter = AttemptCounter.of(balancer)
