@@ -129,7 +129,8 @@ class Release:
         return self.kubelet.execute(f"{self.name}-{ordinal}", f"waypost {command}").decode()
 
     def rules(self) -> list[str]:
-        return [rule["name"] for rule in json.loads(self.waypost(f"trust list {SECRET}"))["rules"]]
+        rules = json.loads(self.waypost(f"trust list {SECRET}"))["rules"]
+        return sorted(rule["name"] for rule in rules)
 
     def wait_for_members(self, count: int) -> None:
         def members() -> list[Any]:
