@@ -25,6 +25,8 @@ INSTANCES = 20
 PROVIDERS = 5
 TTL_S = 10
 """The TTL of the HTTP providers, which renew three times per TTL."""
+CONNECTING_MAX = 500
+"""The number of new clients that wait for their first response. A node sheds a flood of them."""
 _INDEX = re.compile(rb"X-Consul-Index: (\d+)")
 _LENGTH = re.compile(rb"Content-Length: (\d+)")
 
@@ -54,6 +56,7 @@ class _Query(asyncio.Protocol):
         filtered = ("passing&tag=http", "filter=Service.Meta.zone==a", "tag=v1&near=_agent", unique)
         self._query = ("passing" if number % 2 else filtered[number // 2 % 4]).encode()
         self._left = self.index = self.responses = 0
+        self.has_response = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -67,6 +70,7 @@ class _Query(asyncio.Protocol):
         self._left -= len(data)
         if not self._left:
             self.responses += 1
+            self.has_response.set()
             self._request()
 
     def _request(self) -> None:
@@ -127,6 +131,8 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
         for number in range(count):
             _, query = await loop.create_connection(partial(_Query, number), host, int(port))
             queries.append(query)
+            if number % CONNECTING_MAX == 0:
+                await asyncio.wait_for(query.has_response.wait(), 60)
         began, changes, stall_ms = time.monotonic(), 0, 0.0
         while time.monotonic() - began < seconds:
             revision = await _change(client, INSTANCES + changes)
