@@ -116,8 +116,8 @@ test-long: WORKERS = 2
 test-long: $(STAMP) $(VENV)/.shop  ## Run the long variants of the tests in all lanes
 	$(PYTEST) -m prove
 
-# Every target runs even if an earlier one fails, because a second run would take an hour.
-test-all:  ## Run every test that works on Linux (about an hour)
+# Every target runs even if an earlier one fails, because a second run would take hours.
+test-all:  ## Run every test that works on Linux (about two hours)
 	$(MAKE) --keep-going test test-system test-interop test-long test-floors prove MINUTES=1
 
 matrix: MATRIX_VENV = $(VENV)/matrix-$(shell $(PYTHON) -c 'import platform; print(platform.python_version())')
