@@ -9,7 +9,8 @@ from waypost._protocol.health_checks import Check, NodeEntry, validate_check
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance, UnknownNode
 from waypost.model import Instance
 
-CHECK = Check("http", kind="http", target="http://10.0.0.1:8080/health")
+CHECK = Check("http", kind="ttl", ttl_ms=3_600_000)
+"""A check that the node does not probe, so that only the tests change its status."""
 
 
 @pytest.fixture
