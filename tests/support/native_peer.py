@@ -2,9 +2,9 @@
 
 import asyncio
 import socket
-import struct
 from typing import Any
 
+from tests.support.tcp import reset_on_close
 from tests.support.waiting import TIMEOUT_S
 from waypost._client.connection import error_of
 from waypost._protocol import wire
@@ -176,10 +176,7 @@ class Peer:
 
     def reset(self) -> None:
         """End the connection with a TCP reset."""
-        linger = struct.pack("ii", 1, 0)
-        self._writer.get_extra_info("socket").setsockopt(
-            socket.SOL_SOCKET, socket.SO_LINGER, linger
-        )
+        reset_on_close(self._writer.get_extra_info("socket"))
         self.abort()
 
 

@@ -1,6 +1,8 @@
 """A TCP server that leaves no connection open, and a relay that a test can cut or redirect."""
 
 import asyncio
+import socket
+import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 
@@ -89,3 +91,8 @@ async def relay_to(target: str = "") -> AsyncIterator[Relay]:
     async with tcp_server(relay.forward) as port:
         relay.address = f"127.0.0.1:{port}"
         yield relay
+
+
+def reset_on_close(connection: socket.socket) -> None:
+    """Make a socket send a TCP reset when it is closed."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -3,11 +3,11 @@
 import os
 import select
 import socket
-import struct
 from pathlib import Path
 
 import pytest
 
+from tests.support.tcp import reset_on_close
 from waypost.integrations._inbound import own_address, own_sockets
 from waypost.integrations._inbound.own_address import AddressSearch, Listening
 from waypost.integrations._inbound.own_sockets import (
@@ -69,7 +69,7 @@ def test_backlog_counts_only_waiting_connections() -> None:
         with socket.create_connection(server.getsockname()) as client:
             select.select([server], [], [])
             assert has_unaccepted_connections()
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            reset_on_close(client)
             accepted, _ = server.accept()
         with accepted:
             select.select([accepted], [], [])

@@ -14,6 +14,7 @@ from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import DirectClient, count_iterations, mounted_api
 from waypost._protocol.commands import Attach, DropCheck, PutCheck, Register
 from waypost._protocol.health_checks import Check
+from waypost._server.api.eureka.app import EurekaApi
 from waypost.model import Instance
 
 JSON = {"accept": "application/json"}
@@ -713,6 +714,34 @@ async def test_older_registration_does_not_replace_a_newer_one(server: LocalServ
 
     await register(server, lastDirtyTimestamp="2000", status="DOWN")
     assert (await shown(server))["status"] == "DOWN"
+
+
+async def test_registration_is_canceled_if_its_client_leaves_before_its_turn(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, stored, may_store = EurekaApi._store_unless_older, list[Instance](), asyncio.Event()
+
+    async def slow_store(api: EurekaApi, instance: Instance, info: Any) -> None:
+        stored.append(instance)
+        await may_store.wait()
+        await store(api, instance, info)
+
+    monkeypatch.setattr(EurekaApi, "_store_unless_older", slow_store)
+    first = asyncio.create_task(register(server))
+    await wait_until(lambda: len(stored) == 1)
+    reader, writer = await asyncio.open_connection(*server.host_and_port("http"))
+    head = b"POST /eureka/apps/ORDERS HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
+    writer.write(head % len(posted()) + posted())
+    await applications(server)  # The node has read the second registration by now.
+    writer.transport.abort()
+    await reader.read()
+    await wait_until(lambda: len(server.registry.connection_tracker.present) == 2)
+
+    may_store.set()
+    await first
+    await register(server)
+
+    assert len(stored) == 2
 
 
 async def test_newest_of_concurrent_registrations_wins(server: LocalServer) -> None:

@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.support.nacos_peer import ports
+from tests.support.tcp import reset_on_close
 from tests.support.waiting import wait_until
 from tests.unit.server.api.nacos.harness import NacosHarness
 from waypost._protocol.commands import Expire
@@ -187,6 +188,25 @@ async def test_subscriber_that_is_dropped_as_idle_has_not_seen_a_drain(nacos: Na
     nacos.ahead_s += 60
 
     assert (await drain).unseen == 1
+
+
+@pytest.mark.parametrize(("end", "unseen"), [("close", 0), ("reset", 1)])
+async def test_drain_waits_for_a_subscriber_after_a_reset_but_not_a_close(
+    nacos: NacosHarness, end: str, unseen: int
+):
+    await nacos.server.register("web", "a")
+    peer = await nacos.connect()
+    await peer.subscribe("web")
+    drain = asyncio.create_task(nacos.server.registry.drain("web", "a", 1_500))
+
+    await peer.pushed(acknowledges=False)
+    if end == "reset":
+        reset_on_close(peer.transport.get_extra_info("socket"))
+        peer.transport.abort()
+    else:
+        peer.transport.write_eof()
+
+    assert (await drain).unseen == unseen
 
 
 async def test_each_push_has_a_later_timestamp(

@@ -3,7 +3,6 @@
 import asyncio
 import random
 import socket
-import struct
 import tracemalloc
 
 import pytest
@@ -11,6 +10,7 @@ import uvloop
 
 from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import number
+from tests.support.tcp import reset_on_close
 from tests.support.waiting import wait_until
 from tests.unit.server.api.native.large_instances import fill, large_registration
 from waypost._protocol import wire
@@ -123,7 +123,7 @@ async def test_hanging_up_on_a_reset_connection_is_safe() -> None:
             await wait_until(
                 lambda: len(native.server.connections) == 1, "the connection is accepted"
             )
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            reset_on_close(client)
 
         native.connection.hang_up(Unavailable("Test."))  # The server has not seen the reset yet.
 

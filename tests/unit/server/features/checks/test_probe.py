@@ -1,8 +1,6 @@
 """Tests for a single probe against healthy and misbehaving targets."""
 
 import asyncio
-import socket
-import struct
 from base64 import b64encode
 from typing import Any
 
@@ -19,7 +17,7 @@ from tests.support.check_targets import (
     target,
 )
 from tests.support.ports import free_port
-from tests.support.tcp import Handler
+from tests.support.tcp import Handler, reset_on_close
 from waypost._client.host_names import HostNames
 from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check, validate_check
 from waypost._server.features.checks import grpc_probe, http_probe
@@ -65,8 +63,7 @@ async def test_http_status_sets_the_check_status(status: str, expected: str) -> 
 async def test_only_a_probe_without_a_connection_is_silent() -> None:
     async def resets(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
-        linger = struct.pack("ii", 1, 0)
-        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+        reset_on_close(writer.get_extra_info("socket"))
         writer.transport.abort()
 
     refused = await run_probe(ok(b""), target=f"http://127.0.0.1:{free_port()}/")
