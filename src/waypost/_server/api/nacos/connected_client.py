@@ -226,13 +226,15 @@ class ConnectedClient(GrpcConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         is_broken, self.is_closed = not self.is_closed, True
         self.was_reset = exc is not None
+        has_unsent_data = self._is_paused or self._http2.queued_body_size() > 0
+        self.client_info.note_end(exc, has_unsent_data=has_unsent_data)
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
             self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
         self._clients.open.discard(self)
         for client_info in self.client_info, *self._users.values():
             client_info.leave()
         if self._subscriber is not None:
-            self._subscriber.close(is_dropped=self.client_info.is_dropped or self.was_reset)
+            self._subscriber.close(is_dropped=self.client_info.is_dropped)
             self._subscriber = None
         if self._standby is not None:
             self._standby.close()

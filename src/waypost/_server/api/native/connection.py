@@ -142,8 +142,7 @@ class NativeConnection(FramedConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_open, self.transport = False, None
         self.was_reset = exc is not None
-        # A NAT gateway that has forgotten a connection resets it, although the client is running.
-        self.client_info.is_dropped |= self.was_reset or self.is_slow
+        self.client_info.note_end(exc, has_unsent_data=self.is_slow)
         self._held_back.clear()
         self._scheduler.call(self._release, Priority.INPUT)
 
@@ -157,9 +156,6 @@ class NativeConnection(FramedConnection):
         self.transport = None
         self._reader = FrameReader(0)
         self.client_info.leave()
-        # This object is part of a cycle, and may wait minutes for the garbage collector. The TLS
-        # state, which is most of its memory, must not wait with it.
-        self.client_info.transport = None
         self._on_close(self)
         self._node.clients.disconnected()
 

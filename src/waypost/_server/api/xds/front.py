@@ -84,7 +84,8 @@ class FrontClient:
 
     def abort(self) -> None:
         self._is_aborted = True
-        cast("asyncio.Transport", self.client_info.transport).abort()
+        if (transport := self.client_info.transport) is not None:
+            cast("asyncio.Transport", transport).abort()
 
 
 class Front:

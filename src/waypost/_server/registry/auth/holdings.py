@@ -164,7 +164,8 @@ class Holder(ABC):
         The connection is aborted if its tenant has too much unread data. ``response`` is a key
         for data that is shared with other connections.
         """
-        transport = cast("asyncio.WriteTransport", self.transport)
+        if (transport := cast("asyncio.WriteTransport | None", self.transport)) is None:
+            return
         if not size:
             if self._unread is not None:
                 self._unread.unread.remove(transport)
@@ -185,11 +186,19 @@ class Holder(ABC):
         self.leave()
         return True
 
+    def note_end(self, error: Exception | None, *, has_unsent_data: bool) -> None:
+        """Record how the connection has ended. ``error`` is the argument of ``connection_lost``."""
+        # A NAT gateway that has forgotten a connection resets it, although the client is running.
+        if error is not None or has_unsent_data:
+            self.is_dropped = True
+
     def leave(self) -> None:
         """Release all resources. Call this method after the connection has closed."""
         self._count_for(None)
-        self.is_dropped |= self._unread is not None
         self.note_unread(0)
+        # This object may be part of a cycle, and wait minutes for the garbage collector. The TLS
+        # state, which is most of a connection's memory, must not wait with it.
+        self.transport = None
         while self._held:
             what, (usage, size) = self._held.popitem()
             self._give_back(usage, what, size)
