@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from hashlib import blake2b
 from itertools import chain, takewhile
 from pathlib import Path
@@ -81,6 +81,10 @@ class _Client(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seeks_until_ms: int = 0
     origin: str = ""
     """The id of the first stream in the series of quick reconnections that has led to this one."""
+
+    def sought(self, now_ms: int) -> int:
+        """Return the number of predecessors that this stream is still looking for."""
+        return self.predecessors if now_ms < self.seeks_until_ms else 0
 
 
 _decode_message: Final = msgspec.msgpack.Decoder(tuple[str, str, list[_Client]]).decode
@@ -249,23 +253,20 @@ class XdsClients:
         self._send_changes()
 
     def _find_predecessors(self) -> None:
+        """Let each recently resumed stream of this node replace a cut-off stream of its name."""
         by_name: dict[tuple[str, str], list[_Client]] = {}
         # A stream with predecessors of its own comes first, or its successor would stop too early.
         for client in sorted(self._cut_off(self._clients), key=lambda each: -each.predecessors):
             by_name.setdefault((client.identity, client.name), []).append(client)
+        if not by_name:
+            return
         alive, now_ms = self._live_runs(), self._now_ms()
         by_origin = {
             (each.identity, each.origin): each
             for each in chain.from_iterable(by_name.values())
             if each.origin and each.run not in alive
         }
-
-        def sought(client: _Client) -> int:
-            return client.predecessors if now_ms < client.seeks_until_ms else 0
-
-        for stream in (
-            [each.id for each in self._clients.values() if each.run == self._run] if by_name else ()
-        ):
+        for stream in [each.id for each in self._clients.values() if each.run == self._run]:
             client = self._clients[stream]
             if now_ms >= client.seeks_until_ms:
                 continue
@@ -273,27 +274,37 @@ class XdsClients:
             # The stream may be cut off by now, but is not its own predecessor.
             candidates = (each for each in others if each.id != stream)
             if not client.predecessors:
-                # If nodes stop in quick succession, this node may learn of a stream in between
-                # only after it has replaced the one that the stream in between was seeking, or
-                # had replaced too.
-                twin = by_origin.pop((client.identity, client.origin), None)
+                same_origin = by_origin.pop((client.identity, client.origin), None)
                 candidates = (
                     each
-                    for each in chain(
-                        takewhile(lambda each: each.predecessors, candidates),
-                        [twin] if twin and self._clients[twin.id].state != _GONE else [],
-                    )
-                    if each.run not in alive and (sought(each) or each is twin)
-                    if each.seeks_until_ms <= client.seeks_until_ms
+                    for each in self._skipped_streams(candidates, same_origin, now_ms)
+                    if each.run not in alive and each.seeks_until_ms <= client.seeks_until_ms
                 )
             if before := next(candidates, None):
                 others.remove(before)
-                before = self._clients[before.id]
-                self._change(replace(before, state=_GONE, predecessors=0))
-                left = max(0, client.predecessors - 1 + sought(before))
-                inherited = before.origin if now_ms < before.seeks_until_ms else ""
-                origin = client.origin or inherited or before.id
-                self._change(replace(client, predecessors=left, origin=origin))
+                self._take_over(client, self._clients[before.id], now_ms)
+
+    def _skipped_streams(
+        self, cut_off: Iterable[_Client], same_origin: _Client | None, now_ms: int
+    ) -> Iterator[_Client]:
+        """Yield the streams that may lie between a stream and the one that it has replaced.
+
+        If nodes stop in quick succession, a client moves from stream A to B and then to C. The
+        node of C may replace A before it learns of B. Then B is either still looking for A, or has
+        replaced A too and has the same origin as C.
+        """
+        with_predecessors = takewhile(lambda each: each.predecessors, cut_off)
+        yield from (each for each in with_predecessors if each.sought(now_ms))
+        if same_origin is not None and self._clients[same_origin.id].state != _GONE:
+            yield same_origin
+
+    def _take_over(self, client: _Client, before: _Client, now_ms: int) -> None:
+        """End a cut-off stream, and let its successor continue its search for predecessors."""
+        self._change(replace(before, state=_GONE, predecessors=0))
+        left = max(0, client.predecessors - 1 + before.sought(now_ms))
+        inherited = before.origin if now_ms < before.seeks_until_ms else ""
+        origin = client.origin or inherited or before.id
+        self._change(replace(client, predecessors=left, origin=origin))
 
     def _renew_and_expire(self) -> None:
         now_ms = self._now_ms()

@@ -39,7 +39,10 @@ _FAILURES: Final[dict[object, str]] = {
     if code is not grpc.StatusCode.OK
     for key in (code, code.value[0])
 }
-"""The name of each status except OK. An asyncio server of grpcio 1.49 gives a status's number."""
+"""The name of each status except OK, keyed by its enum member and by its number.
+
+In grpcio 1.49, ``context.code()`` of an asyncio server returns the number.
+"""
 
 
 class CallMeter(LoadMeter):
