@@ -3,8 +3,8 @@
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import NamedTuple
-from unittest.mock import AsyncMock, Mock
+from typing import NamedTuple, cast
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -13,6 +13,7 @@ from tests.support.secured import administer, allow, connected
 from tests.support.waiting import wait_until
 from waypost._protocol.identities import Grants
 from waypost._server.api.http_server.app import ChunkedResponse
+from waypost._server.api.http_server.open_connections import CHANGED_MAX, Closable, HttpConnections
 from waypost._server.api.http_server.request import HttpClient, Request, RequestHead
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth import limits
@@ -261,3 +262,25 @@ async def test_response_head_is_small_and_printable(
     assert re.fullmatch(rb"([ -~]+\r\n)+\r\n", response.head)
     assert len(response.head) < 2_000
     assert response.status in (200, 400, 404)
+
+
+async def test_new_connection_does_not_examine_all_active_ones() -> None:
+    examined: list[object] = []
+
+    class Active:
+        active_at_s = 0.0
+
+        @property
+        def idle_group(self) -> None:
+            examined.append(self)
+
+    connections = HttpConnections(MagicMock(**{"connection_tracker.is_enforced": False}), Mock())
+    for _ in range(3 * CHANGED_MAX + 1):
+        connection = cast("Closable", Active())
+        connections.open.add(connection)
+        connections.note_change(connection)
+        await asyncio.sleep(0)
+    examined.clear()
+
+    assert connections.make_room()
+    assert len(examined) < CHANGED_MAX

@@ -143,7 +143,6 @@ class HttpConnection(asyncio.Protocol):
         self._linger_bytes_left = LINGER_BYTES
         self._drained: asyncio.Future[None] | None = None
         self.active_at_s = 0.0
-        self._changed = connections.changed
         self._timer: asyncio.TimerHandle | None = None
 
     # Lifecycle
@@ -240,7 +239,7 @@ class HttpConnection(asyncio.Protocol):
     def note_activity(self) -> None:
         """Make the connection the newest of its ``idle_group``, if it has one."""
         self.active_at_s = monotonic()
-        self._changed.add(self)
+        self._connections.note_change(self)
 
     @property
     def idle_group(self) -> str | None:
@@ -330,7 +329,7 @@ class HttpConnection(asyncio.Protocol):
         if not self._is_deferred:
             self._is_deferred = True
             self._waiting_account = account = self._account()
-            if account and self not in self._changed and not is_address(account):
+            if account and self not in self._connections.changed and not is_address(account):
                 self.note_activity()
             self._scheduler.defer(self._continue, self._priority(), account)
 

@@ -1,5 +1,6 @@
 """The open connections of one HTTP server, and the limits on their number."""
 
+import asyncio
 from operator import attrgetter
 from typing import Final, Protocol
 
@@ -20,6 +21,11 @@ IDLE_FILES_SHARE: Final = 4
 """The divisor of the open-file limit that gives the maximum number of idle connections.
 
 A tenant's requests in progress may use half of the files, so some remain for the other tenants.
+"""
+CHANGED_MAX: Final = 256
+"""The number of changed connections at which the eviction order is updated.
+
+An update cannot be split, and this many connections take about a millisecond.
 """
 FULL: Final = "This node has reached its connection limit. Try another node."
 
@@ -79,15 +85,25 @@ class HttpConnections:
         self.changed.discard(connection)
         self._idle.discard(connection)
 
+    def note_change(self, connection: Closable) -> None:
+        """Record that a connection was active, or that its ``idle_group`` is changing."""
+        self.changed.add(connection)
+        if len(self.changed) == CHANGED_MAX:
+            # The caller may still be changing its state.
+            asyncio.get_running_loop().call_soon(self._update_order)
+
+    def _update_order(self) -> None:
+        for each in sorted(self.changed, key=attrgetter("active_at_s")):
+            if each in self.open and (group := each.idle_group) is not None:
+                self._idle.touch(group, each)
+            else:
+                self._idle.discard(each)
+        self.changed.clear()
+
     def make_room(self, network: str = "") -> bool:
         """Return True if a client may connect. Close an idle connection if there are too many."""
         tracker, idle = self.dispatcher.connection_tracker, self._idle
-        for each in sorted(self.changed, key=attrgetter("active_at_s")):
-            if each in self.open and (group := each.idle_group) is not None:
-                idle.touch(group, each)
-            else:
-                idle.discard(each)
-        self.changed.clear()
+        self._update_order()
         is_full = len(self.open) >= CONNECTIONS_MAX
         if tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections:
             idle.pop(network).evict()
