@@ -12,7 +12,6 @@ import re
 import resource
 import time
 from collections.abc import AsyncIterator
-from functools import partial
 from typing import NamedTuple, cast
 
 import httpx2
@@ -27,6 +26,8 @@ TTL_S = 10
 """The TTL of the HTTP providers, which renew three times per TTL."""
 CONNECTING_MAX = 500
 """The number of new clients that wait for their first response. A node sheds a flood of them."""
+RETRY_S = 1.0
+"""The time after which a client reconnects."""
 _INDEX = re.compile(rb"X-Consul-Index: (\d+)")
 _LENGTH = re.compile(rb"Content-Length: (\d+)")
 
@@ -36,6 +37,8 @@ class Result(NamedTuple):
 
     changes: int
     responses: int
+    reconnections: int
+    """The number of times that the node closed a query's connection to make room for a new one."""
     outdated: int
     """The number of queries that had not received the last change when the run ended."""
     elections: int
@@ -49,21 +52,45 @@ class Result(NamedTuple):
 
 
 class _Query(asyncio.Protocol):
-    """A client that repeats a blocking query with the index of its last response."""
+    """A client that repeats a blocking query with the index of its last response.
 
-    def __init__(self, number: int) -> None:
+    A node that has too many idle connections closes one for each new connection. The client then
+    reconnects, as Consul's clients do.
+    """
+
+    def __init__(self, number: int, host: str, port: int) -> None:
+        self._address = host, port
         unique = f"filter=Service.ID!=x{number}"
         filtered = ("passing&tag=http", "filter=Service.Meta.zone==a", "tag=v1&near=_agent", unique)
         self._query = ("passing" if number % 2 else filtered[number // 2 % 4]).encode()
-        self._left = self.index = self.responses = 0
+        self._left = self.index = self.responses = self.reconnections = 0
         self.has_response = asyncio.Event()
+        self._is_closed = False
+        self._reconnecting: asyncio.Task[None] | None = None
+
+    async def connect(self, after_s: float = 0) -> None:
+        await asyncio.sleep(after_s)
+        if not self._is_closed:
+            await asyncio.get_running_loop().create_connection(lambda: self, *self._address)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)
+        self.transport, self._left = cast("asyncio.Transport", transport), 0
         self._request()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self._is_closed:
+            self.reconnections += 1
+            self._reconnecting = asyncio.create_task(self.connect(RETRY_S))
 
     def data_received(self, data: bytes) -> None:
         if not self._left:
+            if data.startswith(b"HTTP/1.1 429"):
+                self.transport.close()
+                return
             head = data[: data.index(b"\r\n\r\n") + 4]
             self.index = int(_INDEX.findall(head)[0])
             self._left = len(head) + int(_LENGTH.findall(head)[0])
@@ -122,14 +149,15 @@ async def _round(client: httpx2.AsyncClient) -> int:
 
 
 async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
-    leader, loop = cluster.leader(), asyncio.get_running_loop()
+    leader = cluster.leader()
     host, _, port = cluster.http(leader).rpartition(":")
     client = httpx2.AsyncClient(base_url=f"http://{host}:{port}", timeout=60)
     async with client, _providers(cluster.native(leader), client) as renewals_s:
         revision = max([await _change(client, number) for number in range(INSTANCES)])
         first_round, queries = await _round(client), list[_Query]()
         for number in range(count):
-            _, query = await loop.create_connection(partial(_Query, number), host, int(port))
+            query = _Query(number, host, int(port))
+            await query.connect()
             queries.append(query)
             if number % CONNECTING_MAX == 0:
                 await asyncio.wait_for(query.has_response.wait(), 60)
@@ -148,12 +176,13 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
         stall_ms = max(stall_ms, await _longest_stall_ms(client, cluster))
         last_round = await _round(client)
         for query in queries:
-            query.transport.close()
+            query.close()
         await asyncio.sleep(1)
         history = (await client.get("/api/v1/history?service=live&limit=100")).json()["changes"]
         return Result(
             changes,
             sum(query.responses for query in queries),
+            sum(query.reconnections for query in queries),
             outdated,
             last_round - first_round,
             sum(change["kind"] != "up" for change in history),

@@ -21,4 +21,5 @@ def test_cluster_stays_stable_under_blocking_queries() -> None:
     result = run(10_000, 120)
 
     assert (result.elections, result.lost_leases, result.outdated) == (0, 0, 0)
+    assert result.reconnections <= result.responses // 100
     assert result.longest_stall_ms <= 50
