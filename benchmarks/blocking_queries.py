@@ -38,7 +38,7 @@ class Result(NamedTuple):
     changes: int
     responses: int
     reconnections: int
-    """The number of times that the node closed a query's connection to make room for a new one."""
+    """The number of times that a query lost its connection or got status 429."""
     outdated: int
     """The number of queries that had not received the last change when the run ended."""
     elections: int

@@ -294,12 +294,14 @@ class XdsClients:
         replaced A too and has the same origin as C.
         """
         with_predecessors = takewhile(lambda each: each.predecessors, cut_off)
-        yield from (each for each in with_predecessors if each.sought(now_ms))
+        yield from (
+            each for each in with_predecessors if each.sought(now_ms) or each is same_origin
+        )
         if same_origin is not None and self._clients[same_origin.id].state != _GONE:
             yield same_origin
 
     def _take_over(self, client: _Client, before: _Client, now_ms: int) -> None:
-        """End a cut-off stream, and let its successor continue its search for predecessors."""
+        """End a cut-off stream, and pass its search for predecessors to ``client``."""
         self._change(replace(before, state=_GONE, predecessors=0))
         left = max(0, client.predecessors - 1 + before.sought(now_ms))
         inherited = before.origin if now_ms < before.seeks_until_ms else ""

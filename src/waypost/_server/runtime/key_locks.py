@@ -21,7 +21,7 @@ class KeyLocks:
     ) -> None:
         """Perform some work after all earlier work on the same key has ended.
 
-        ``while_waiting`` returns the context in which the task waits, if it has to.
+        ``while_waiting`` returns a context manager that is entered only while the task waits.
         """
         if key in self._waiting:
             with while_waiting():

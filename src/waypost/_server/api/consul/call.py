@@ -274,7 +274,8 @@ class Call(msgspec.Struct):
         """Register a service after the identity's earlier registrations of that id have ended.
 
         A registration removes the services that have the same id, so it must see the earlier ones.
-        It is canceled if its client leaves meanwhile, because it could undo a later deregistration.
+        A waiting registration is canceled if its client disconnects, because it could undo a later
+        deregistration.
         """
         key = identity_name(PRINCIPAL.get()), node, service_id
         return self.state.registering.run(key, register, self.request.held_back)

@@ -193,7 +193,7 @@ class Holder(ABC):
             self.is_dropped = True
 
     def leave(self) -> None:
-        """Release all resources. Call this method after the connection has closed."""
+        """Release all resources and the transport. The connection is no longer counted."""
         self._count_for(None)
         self.note_unread(0)
         # This object may be part of a cycle, and wait minutes for the garbage collector. The TLS
