@@ -420,8 +420,12 @@ class Channel:
             log.log(level, "Cannot fail over from %s. %s", connection.address, error)
             self._failed_searches += 1
             self._searched_at = self._loop.time()
-            if connection.redirect_address:  # The node keeps running, so the client can stay.
-                connection.redirect_address, connection.is_going_away = "", False
+            connection.decline_redirect()
+            return None
+        # A move would interrupt a drain, and a retry cannot wait for the watchers that have been
+        # disconnected in the meantime.
+        if connection.is_draining and not connection.is_silent and connection.decline_redirect():
+            other.abort("a drain is in progress")
             return None
         if was_silent and connection.is_open and not connection.is_silent:
             other.abort("the previous node is responding again")

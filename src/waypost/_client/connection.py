@@ -174,6 +174,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._pending: dict[int, asyncio.Future[bytes]] = {}
+        self._drains: set[asyncio.Future[bytes]] = set()
         self._written: set[int] = set()
         self._outbox: list[bytes] = []
         self._is_flush_due = False
@@ -206,6 +207,9 @@ class Connection(asyncio.Protocol):
         request_id = self.next_id()
         self._pending[request_id] = future
         future.add_done_callback(lambda _: self._pending.pop(request_id, None))
+        if kind == wire.DRAIN:
+            self._drains.add(future)
+            future.add_done_callback(self._drains.discard)
         self.send_frame(kind, request_id, body)
         return future
 
@@ -231,6 +235,11 @@ class Connection(asyncio.Protocol):
         return self._transport is not None and not self._why
 
     @property
+    def is_draining(self) -> bool:
+        """Whether a drain is waiting for its response on this connection."""
+        return self.is_open and bool(self._drains)
+
+    @property
     def is_silent(self) -> bool:
         """Whether a response to a ping is overdue."""
         return self._silent_s >= self._silent_pings * self.welcome.ping_ms / 1000
@@ -238,6 +247,13 @@ class Connection(asyncio.Protocol):
     @property
     def _silent_s(self) -> float:
         return self._loop.time() - self._silent_since - self._idle_s
+
+    def decline_redirect(self) -> bool:
+        """Stay with a node that has only recommended another one. Return False if it has not."""
+        if not self.redirect_address:
+            return False
+        self.redirect_address, self.is_going_away = "", False
+        return True
 
     def was_only_slow(self) -> None:
         """Double the time after which this node is considered unresponsive.

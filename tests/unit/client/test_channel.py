@@ -229,6 +229,24 @@ async def test_client_stays_if_the_recommended_node_is_unusable() -> None:
         assert [len(node.peers) for node in nodes] == [1, 0, 1]
 
 
+async def test_drain_keeps_the_client_at_its_node_unless_the_node_stops() -> None:
+    async with scenario(2) as (channel, listener, nodes):
+        first = await listener.received.get()
+        assert first is not None
+        drain = first.start_request(wire.DRAIN, wire.encode(wire.Drain("web", "a", 60_000)))
+
+        nodes[0].peer.send(wire.GOING, 0, str(nodes[1].address))
+        await asyncio.sleep(RETIRE_S + 2)
+        assert channel.connection is first
+        assert not drain.done()
+
+        nodes[0].peer.send(wire.GOING, 0)
+        second = await listener.received.get()
+        assert second is not None
+        assert second.address == nodes[1].address
+        drain.cancel()
+
+
 async def test_client_fails_over_to_a_node_that_was_added_after_it_connected() -> None:
     async with scenario(1) as (_, listener, (old,)), scripted() as new:
         await listener.received.get()

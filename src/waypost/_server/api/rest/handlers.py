@@ -117,7 +117,7 @@ async def set_health(call: Call, body: HealthReport) -> Response:
 
 
 async def drain(call: Call, body: DrainOrder) -> Response:
-    """Mark an instance as draining, and wait until every watcher has seen the change."""
+    """Mark an instance as draining, and wait for the watchers of its service."""
     check_incarnation(body.incarnation)
     drained = await call.registry.drain(call.service, call.id, body.deadline_ms, body.incarnation)
     unreached = list(drained.unreached)
