@@ -18,7 +18,9 @@ This module does not access the catalog.
 
 import ipaddress
 import re
+import socket
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -46,6 +48,8 @@ _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 @name_cache(_CACHED)
 def read_host(host: str) -> bytes | Labels | None:
     """Parse a host as a packed IP address or DNS labels, or return None if it is neither."""
+    with suppress(OSError, ValueError):  # An answer may need thousands, and ipaddress is slow.
+        return socket.inet_pton(socket.AF_INET, host)
     if host.lower().rstrip(".") == "localhost":
         return b"\x7f\x00\x00\x01"
     try:

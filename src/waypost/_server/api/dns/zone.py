@@ -392,7 +392,7 @@ class Zone:
     ) -> tuple[DnsRecord, ...]:
         """Build an SRV record for each instance, with its address as an additional record."""
         size = self.names.below(question.labels)
-        domain = question.labels[-size:]
+        domain = write_name(question.labels[-size:])
         at = question.offset_of(size)
         to_domain = bytes((0xC0 | at >> 8, at & 0xFF))
         weights = rule and at_once(weights_of(rule, _candidates(records)))
@@ -403,16 +403,14 @@ class Zone:
             # A record with a weight of 0 would still receive calls (RFC 2782), so it is omitted.
             if host is None or not share:
                 continue
-            extra = b""
-            labels = host
             if isinstance(host, bytes):
-                head = (hex_label(host), b"addr")
-                labels = (*head, *domain)
+                label = hex_label(host)
+                head = b"%c%b\x04addr" % (len(label), label)
                 kind = A if len(host) == 4 else message.AAAA
-                extra = write_record(write_name(head)[:-1] + to_domain, kind, ttl_s, host)
-            assert not isinstance(labels, bytes)
+                target, extra = head + domain, write_record(head + to_domain, kind, ttl_s, host)
+            else:
+                target, extra = write_name(host), b""
             weight = min(max(round(share * scale), 1), WEIGHT_MAX)
-            target = write_name(labels)
             port = record.instance.port
             items.append(
                 DnsRecord(

@@ -7,6 +7,7 @@ works with uvloop, and only occupies the loop while a message is being processed
 import asyncio
 import contextlib
 import errno
+import io
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from functools import partial
@@ -31,7 +32,7 @@ from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_d
 from waypost._server.api.xds.names import full_resource, service_of
 from waypost._server.api.xds.report_reader import ReportReader
 from waypost._server.api.xds.report_streams import REPORT_METHODS, ReportBudget, ReportStream
-from waypost._server.api.xds.resources import FilteredResources, ResourceCache
+from waypost._server.api.xds.resources import FilteredResources, Kind, ResourceCache
 from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import Response, Source
 from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
@@ -513,24 +514,34 @@ class _StreamHandler:
         self._is_first = False
 
     async def _write(self) -> None:
-        encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta
         while True:
             self._check()
             self._due.clear()
             while (response := await self._take()) is not None:
-                self._server.streams.responses += 1
-                self._written_s = time.monotonic()
-                size = sum(len(resource.body) for resource in response.resources)
-                async with room_for(size, self._client_info):
-                    chunks = cooperatively(joined(encode(response, self._server.version)))
-                    await self._context.write(b"".join([chunk async for chunk in chunks]))
+                await self._send(response)
             await self._due.wait()
+
+    async def _send(self, response: Response) -> None:
+        encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta
+        self._server.streams.responses += 1
+        self._written_s = time.monotonic()
+        size = sum(len(resource.body) for resource in response.resources)
+        async with room_for(size, self._client_info):
+            # Joining a large message would stall the event loop, but ``getvalue`` does not copy.
+            message = io.BytesIO()
+            async for chunk in cooperatively(joined(encode(response, self._server.version))):
+                message.write(chunk)
+            await self._context.write(message.getvalue())
 
     async def _take(self) -> Response | None:
         """Encode the pending resources in time slices, and return the next response."""
         cache, namespace = self._server.streams.cache, self._view.namespace
-        async for kind, name in cooperatively(self.stream.due()):
-            await cache.prepare(kind, name, namespace)
+        prepared: set[Kind] = set()
+        # An ACK that arrives meanwhile can make the resources of another kind due.
+        while pending := [each for each in self.stream.due() if each[0] not in prepared]:
+            async for kind, name in cooperatively(pending):
+                prepared.add(kind)
+                await cache.prepare(kind, name, namespace)
         self._check()
         due = ((kind, full_resource(name, namespace)) for kind, name in self.stream.due())
         outdated = [service_of(name) for kind, name in due if cache.is_outdated(kind, name)]

@@ -44,8 +44,8 @@ The value is far below gRPC's default message size limit of 4 MB.
 """
 _CHARS_AT_ONCE: Final = 16_384
 """The total length of the names in one step. Long percent-encoded names are slow to decode."""
-NAMES_AT_ONCE: Final = 256
-"""The number of resources to look up in one step. Encoding this many takes up to 20 ms."""
+NAMES_AT_ONCE: Final = 128
+"""The number of resources to look up in one step. Encoding this many takes up to 10 ms."""
 
 
 def size_of(names: Collection[str]) -> int:
