@@ -7,6 +7,7 @@ count. Each shape of catalog has ``COUNT`` instances. Only iterations above ``SH
 import asyncio
 import socket
 import sys
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, islice
@@ -79,9 +80,10 @@ def costly(clients: ApiClients, server: Server, count: int) -> Operations:
     hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
     status = encode_frame(wire.STATUS, 2, wire.encode(None))
     frames = hello + status * min(count, PIPELINED) + encode_frame(wire.PING, 0x7F7F7F7F)
+    pong = encode_frame(wire.PONG, 0)
     yield (
         "pipelined native requests",
-        partial(_pipeline, server.native_address, frames, b"\x7f" * 4),
+        partial(_pipeline, server.native_address, frames, b"\x7f" * 4, keepalive=pong),
     )
     get = b"GET /v1/health/service/none HTTP/1.1\r\nHost: localhost\r\n\r\n"
     last = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -144,15 +146,19 @@ def _subscribe(server: Server, is_delta: bool) -> None:
     requests.put(None)
 
 
-def _pipeline(address: str, requests: bytes, end: bytes) -> None:
+def _pipeline(address: str, requests: bytes, end: bytes, keepalive: bytes = b"") -> None:
+    """Send requests in one write, and read until ``end``. Send ``keepalive`` once a second."""
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port))) as connection:
         connection.sendall(requests)
-        received = b""
+        received, sent_s = b"", time.monotonic()
         while end not in received[-64:]:
             chunk = connection.recv(1 << 20)
             assert chunk, "The server closed the connection."
             received = received[-64:] + chunk
+            if time.monotonic() - sent_s > 1:
+                connection.sendall(keepalive)
+                sent_s = time.monotonic()
 
 
 async def longest_stall_ms(operation: Callable[[], object]) -> float:
