@@ -422,10 +422,12 @@ class Channel:
             self._searched_at = self._loop.time()
             connection.decline_redirect()
             return None
-        # A move would interrupt a drain, and a retry cannot wait for the watchers that have been
-        # disconnected in the meantime.
-        if connection.is_draining and not connection.is_silent and connection.decline_redirect():
+        # Moving would restart a drain, which would then miss the watchers that were disconnected
+        # meanwhile.
+        prefers_to_stay = connection.has_pending_drain and not connection.is_silent
+        if prefers_to_stay and connection.decline_redirect():
             other.abort("a drain is in progress")
+            self._failed_searches = 0
             return None
         if was_silent and connection.is_open and not connection.is_silent:
             other.abort("the previous node is responding again")

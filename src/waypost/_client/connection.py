@@ -235,7 +235,7 @@ class Connection(asyncio.Protocol):
         return self._transport is not None and not self._why
 
     @property
-    def is_draining(self) -> bool:
+    def has_pending_drain(self) -> bool:
         """Whether a drain is waiting for its response on this connection."""
         return self.is_open and bool(self._drains)
 
@@ -249,7 +249,7 @@ class Connection(asyncio.Protocol):
         return self._loop.time() - self._silent_since - self._idle_s
 
     def decline_redirect(self) -> bool:
-        """Stay with a node that has only recommended another one. Return False if it has not."""
+        """Discard the recommendation of another node, and return True if there was one."""
         if not self.redirect_address:
             return False
         self.redirect_address, self.is_going_away = "", False

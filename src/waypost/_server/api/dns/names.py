@@ -49,7 +49,9 @@ _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 def read_host(host: str) -> bytes | Labels | None:
     """Parse a host as a packed IP address or DNS labels, or return None if it is neither."""
     with suppress(OSError, ValueError):  # An answer may need thousands, and ipaddress is slow.
-        return socket.inet_pton(socket.AF_INET, host)
+        packed = socket.inet_pton(socket.AF_INET, host)
+        if socket.inet_ntoa(packed) == host:  # POSIX allows leading zeros, but ipaddress does not.
+            return packed
     if host.lower().rstrip(".") == "localhost":
         return b"\x7f\x00\x00\x01"
     try:

@@ -689,7 +689,7 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
     """The result of a drain.
 
     If ``unseen`` is 0 and ``unreached`` is empty, every native, Nacos and xDS watcher has confirmed
-    the drain. An event stream cannot confirm it, and counts once the node has sent the change.
+    the drain. An event stream is treated as confirmed once the node has sent it the change.
     Clients that poll or cache, such as Consul and Eureka clients, are not counted. Neither is a
     native or HTTP watcher that had lost its connection before the drain, or closes it meanwhile.
     """
@@ -699,7 +699,7 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
     watchers: int
     """The number of native, HTTP and xDS watchers of the service."""
     unseen: int
-    """The number of those watchers that have not confirmed the drain, or have not been sent it."""
+    """The number of those watchers that have not confirmed the drain."""
     unreached: list[str]
     """The names of the nodes that could not be asked. Their watchers, if any, are not counted."""
 

@@ -527,7 +527,7 @@ class _StreamHandler:
         self._written_s = time.monotonic()
         size = sum(len(resource.body) for resource in response.resources)
         async with room_for(size, self._client_info):
-            # Joining a large message would stall the event loop, but ``getvalue`` does not copy.
+            # Joining the chunks would copy a large message in one step. ``getvalue`` does not copy.
             message = io.BytesIO()
             async for chunk in cooperatively(joined(encode(response, self._server.version))):
                 message.write(chunk)
