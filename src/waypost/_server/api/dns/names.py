@@ -48,7 +48,8 @@ _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 @name_cache(_CACHED)
 def read_host(host: str) -> bytes | Labels | None:
     """Parse a host as a packed IP address or DNS labels, or return None if it is neither."""
-    with suppress(OSError, ValueError):  # An answer may need thousands, and ipaddress is slow.
+    # One answer may contain thousands of addresses, and the ipaddress module is slow.
+    with suppress(OSError, ValueError):
         packed = socket.inet_pton(socket.AF_INET, host)
         if socket.inet_ntoa(packed) == host:  # POSIX allows leading zeros, but ipaddress does not.
             return packed

@@ -697,7 +697,7 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
     revision: Revision
     """The first revision that includes the change."""
     watchers: int
-    """The number of native, HTTP and xDS watchers of the service."""
+    """The number of native, HTTP, Nacos and xDS watchers of the service."""
     unseen: int
     """The number of those watchers that have not confirmed the drain."""
     unreached: list[str]
