@@ -92,6 +92,8 @@ class NewNode(msgspec.Struct, frozen=True, kw_only=True):
     seeds: tuple[str, ...] = ()
     """The addresses of existing cluster nodes to join (``--join``)."""
     engine: str = "raft"
+    must_be_secured: bool = False
+    """Whether a cluster that this node helps to create must require authentication."""
 
 
 class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,8 +104,8 @@ class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
     released: bool
     addresses: dict[int, str] = {}
     """The node addresses that the responding peer reported, by node id."""
-    is_initial_member: bool
-    """Whether this node is one of the cluster's initial members, which can start immediately."""
+    bootstraps_secured: bool
+    """True if the cluster must enable authentication before this node serves clients."""
     initial_version: int = 0
     """The first cluster version if this node created the cluster, and otherwise 0."""
 
@@ -146,6 +148,8 @@ class _ClusterSearch:
         self._problems: dict[str, str] = {}
         self._common_version = NEWEST
         """The highest cluster version that all peers have reported to support."""
+        self._must_be_secured = node.must_be_secured
+        """Whether any initial member has reported that it requires authentication."""
 
     @property
     def question(self) -> bytes:
@@ -206,6 +210,7 @@ class _ClusterSearch:
             if response.name != self.node.name and self._at(response.name) == address:
                 self._without_cluster[response.name] = response.nid, key
                 self._common_version = min(self._common_version, response.max_cluster_version)
+                self._must_be_secured |= response.bootstraps_secured
                 self.bootstrap_if_complete()
             else:
                 self._problems[address] = (
@@ -226,7 +231,7 @@ class _ClusterSearch:
                 epoch=epoch,
                 released=response.released,
                 addresses=response.addresses,
-                is_initial_member=is_initial_member,
+                bootstraps_secured=response.bootstraps_secured,
             )
         )
 
@@ -256,7 +261,7 @@ class _ClusterSearch:
                 cluster=cluster,
                 epoch=epoch,
                 released=False,
-                is_initial_member=True,
+                bootstraps_secured=self._must_be_secured,
                 initial_version=self._common_version,
             )
         )
@@ -297,13 +302,27 @@ class _ClusterSearch:
             )
         if self.found.done() and not self.found.cancelled() and self.found.exception() is None:
             return response_for(node.nid, node.name, self.found.result())
-        return BootstrapResponse(PEER_VERSION, node.nid, node.name, max_cluster_version=NEWEST)
+        return BootstrapResponse(
+            PEER_VERSION,
+            node.nid,
+            node.name,
+            max_cluster_version=NEWEST,
+            bootstraps_secured=node.must_be_secured,
+        )
 
 
 def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:
     """Build the bootstrap response of a node that belongs to a cluster."""
     epoch = encode_epoch(cluster.epoch)
-    return BootstrapResponse(PEER_VERSION, nid, name, cluster.cluster, epoch, cluster.released)
+    return BootstrapResponse(
+        PEER_VERSION,
+        nid,
+        name,
+        cluster.cluster,
+        epoch,
+        cluster.released,
+        bootstraps_secured=cluster.bootstraps_secured,
+    )
 
 
 async def send_request(

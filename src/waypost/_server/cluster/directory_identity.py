@@ -44,7 +44,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     has_peers: bool = False
     """Whether the node has peers. If so, a damaged log can be repaired from the peers' logs."""
     bootstraps_secured: bool = False
-    """True if this node created a registry whose first log entry must enable authentication."""
+    """True if this node created a secured registry, or joined it before it was secured."""
     initial_version: int = 0
     """The first cluster version if this node created the cluster, and otherwise 0."""
     is_restored: bool = False

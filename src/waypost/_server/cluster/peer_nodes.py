@@ -330,6 +330,7 @@ class Cluster:
             if hello.address and hello.has_disk
         }
         addresses[self._me.nid] = self._me.address
+        startup = self._node.startup
         response = BootstrapResponse(
             PEER_VERSION,
             self._me.nid,
@@ -338,6 +339,7 @@ class Cluster:
             epoch,
             status.released,
             addresses,
+            bootstraps_secured=startup.bootstraps_secured and startup.waits_until_secured,
         )
         return peer_frames.encode(response)
 

@@ -514,7 +514,7 @@ async def _find_cluster(
             cluster=cluster.cluster,
             epoch=cluster.epoch,
             addresses=cluster.addresses,
-            bootstraps_secured=config.must_be_secured and cluster.is_initial_member,
+            bootstraps_secured=cluster.bootstraps_secured,
             initial_version=cluster.initial_version,
         )
         write_identity(disk, found)
@@ -526,6 +526,7 @@ async def _find_cluster(
         members=config.initial_cluster,
         seeds=config.seeds,
         engine=config.engine if len(config.initial_cluster) > 1 else ALONE,
+        must_be_secured=config.must_be_secured,
     )
     await find_cluster(node, port, commit)
     return found

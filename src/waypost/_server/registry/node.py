@@ -50,7 +50,7 @@ class Startup(NamedTuple):
     waits_until_secured: bool = False
     """Whether clients must wait until the registry is secured."""
     bootstraps_secured: bool = False
-    """True if this node creates a new registry whose first log entry must enable authentication."""
+    """True if this node creates or joins a new registry that must enable authentication first."""
     revision: Revision = 0
     """The revision that the node recovered from its data directory."""
 

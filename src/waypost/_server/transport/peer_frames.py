@@ -134,6 +134,12 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     max_cluster_version: int = 0
     """The highest cluster version that the node supports. Only a node without a cluster sets it."""
+    bootstraps_secured: bool = False
+    """True if the cluster must enable authentication, and the node has not seen that happen yet.
+
+    Until that entry is committed, the log looks like the log of an open registry. A node without a
+    cluster reports whether its own options require authentication.
+    """
 
 
 class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -9,8 +9,11 @@ from tests.support.clusters import Cluster
 from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
+from waypost._server import app
 from waypost._server.cluster.restore import restore
+from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.operator_socket import operator_connection_string
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
@@ -52,6 +55,74 @@ async def test_new_secured_registry_rejects_early_clients(tmp_path: Path, names:
         state = await request_access(operator, AccessRequest("list"))
         assert state.is_enforced
         assert [each.name for each in state.identities] == ["dns"]  # This identity has no token.
+
+
+@pytest.mark.parametrize("founders", ["a", "abc"])
+@pytest.mark.parametrize("must_be_secured", [True, False])
+async def test_node_that_joins_during_the_bootstrap_starts_secured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, founders: str, must_be_secured: bool
+) -> None:
+    has_cluster, has_joined = asyncio.Event(), asyncio.Event()
+
+    async def secure_late(registry: NodeRegistry, *, may_be_open: bool) -> None:
+        if registry.node.name in founders:
+            has_cluster.set()
+            await has_joined.wait()
+        await wait_until_secured(registry, may_be_open=may_be_open)
+
+    monkeypatch.setattr(app, "wait_until_secured", secure_late)
+    file = tmp_path / "secret"
+    file.write_text(generate_cluster_secret())
+    async with (
+        Cluster(tmp_path, spares="d", secret_file=str(file)) as cluster,
+        asyncio.TaskGroup() as tasks,
+    ):
+        members = {name: cluster.addresses[name] for name in founders} if founders != "a" else {}
+        tasks.create_task(cluster.launch(*founders, initial_cluster=members, must_be_secured=True))
+        await has_cluster.wait()
+
+        seeds = (cluster.addresses["a"],)
+        await cluster.launch("d", seeds=seeds, follows_only=True, must_be_secured=must_be_secured)
+
+        with pytest.raises(Unauthenticated):
+            await request_access(cluster.addresses["d"], ALLOW_INTRUDER)
+        has_joined.set()
+
+
+@pytest.mark.parametrize("secure", "ab")
+async def test_one_initial_member_secures_all_from_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secure: str
+) -> None:
+    have_others_started = asyncio.Event()
+
+    async def secure_late(registry: NodeRegistry, *, may_be_open: bool) -> None:
+        if registry.node.name == secure:
+            await have_others_started.wait()
+        await wait_until_secured(registry, may_be_open=may_be_open)
+
+    monkeypatch.setattr(app, "wait_until_secured", secure_late)
+    file = tmp_path / "secret"
+    file.write_text(generate_cluster_secret())
+    async with Cluster(tmp_path, secret_file=str(file)) as cluster, asyncio.TaskGroup() as tasks:
+        tasks.create_task(cluster.launch(secure, must_be_secured=True))
+        others = [name for name in cluster.members if name != secure]
+
+        await cluster.launch(*others)
+
+        for name in others:
+            with pytest.raises(Unauthenticated):
+                await request_access(cluster.addresses[name], ALLOW_INTRUDER)
+        have_others_started.set()
+
+
+async def test_secure_node_refuses_to_serve_an_open_cluster(tmp_path: Path) -> None:
+    file = tmp_path / "secret"
+    file.write_text(generate_cluster_secret())
+    async with Cluster(tmp_path, spares="d", secret_file=str(file)) as cluster:
+        await cluster.start()
+
+        with pytest.raises(Invalid, match="--insecure"):
+            await cluster.launch("d", seeds=(cluster.addresses["a"],), must_be_secured=True)
 
 
 async def test_secure_node_refuses_an_open_data_directory(tmp_path: Path) -> None:

@@ -1,10 +1,11 @@
 """Delay opening a node's listeners until the registry requires authentication.
 
 If a new registry has a secret or a public address, the first log entry enables authentication. An
-unauthenticated client therefore never has a chance to make itself an admin.
+unauthenticated client therefore never has a chance to make itself an admin. A new cluster is
+secured if any initial member requires it, and the bootstrap responses tell all other nodes to wait.
 
 If the registry already exists and does not require authentication, the node fails to start. One
-node's options must not change the behavior of the other nodes.
+node's options must not change the behavior of a cluster that is already running.
 """
 
 import asyncio
@@ -28,8 +29,9 @@ _OPEN: Final = (
 async def wait_until_secured(registry: NodeRegistry, *, may_be_open: bool) -> None:
     """Wait until the registry requires authentication.
 
-    The node that created a secured registry waits regardless of its options. If ``may_be_open`` is
-    set, it also accepts a registry that an operator has opened since.
+    A node that created a secured registry, or joined it before it was secured, waits regardless of
+    its options. If ``may_be_open`` is set, it also accepts a registry that an operator has opened
+    since.
 
     Raises:
         Invalid: The registry already exists and does not require authentication.
