@@ -211,6 +211,18 @@ class Site:
         self.nomad(f"job stop -detach {job}")
         self.require_match(job, 0)
 
+    def colors(self, job: str) -> list[str]:
+        """Return the rendered templates of a job's running allocations.
+
+        Nomad deletes the files of a stopped allocation at once if the disk is over 80 % full.
+        """
+        return [
+            file.read_text()
+            for each in self.allocations(job)
+            for machine in self.clients
+            for file in machine.directory.glob(f"nomad/alloc/{each['ID']}/server/local/color")
+        ]
+
     def tokens(self, job: str) -> int:
         identities = json.loads(self.admin("allow --list"))["identities"]
         return sum(each["tokens"] for each in identities if each["name"].startswith(f"{job}@"))
@@ -221,11 +233,10 @@ def run(site: Site, rounds: int) -> None:
     site.start("api")
     for _ in range(rounds):
         site.start("web")
+        assert site.colors("web") == ["red", "red"]
         site.restart("web")
         site.stop("web")
         site.require_match("api", 2)
-    colors = list(site.server.directory.glob("nomad/alloc/*/server/local/color"))
-    assert {each.read_text() for each in colors} == {"red"}
     wait(lambda: not site.tokens("web"), "Nomad has logged out")
 
     site.start("web")
