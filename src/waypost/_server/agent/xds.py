@@ -53,6 +53,12 @@ from waypost.errors import Unavailable, WaypostError
 
 TOKEN_S: Final = 1.0
 """How often a stream compares its default token, whose file the agent reads every second."""
+OPEN_S: Final = 2.0
+"""How long a node may take to accept a stream if the cache may be able to serve it.
+
+The agent's own connection can be healthy while that of one stream hangs, and gRPC concludes after
+15 s without a response that a service does not exist.
+"""
 _EXITS_S: Final = 0.1
 """The time for gRPC to report the clients that exited just before the agent was told to stop."""
 _CACHED_METHOD: Final = f"{SERVICE}/StreamAggregatedResources"
@@ -205,8 +211,12 @@ class _Relay:
         self._token, self._default = self._current_token(), self._session.namespace.name
         async with self._session.tunnels.xds_stream(ACCOUNT.get()) as stream:
             tunnel = Tunnel(stream)
+            may_be_cached = self._is_cacheable and self._first is None
             try:
-                refusal = await tunnel.open(Opening(self._method, self._token))
+                async with asyncio.timeout(OPEN_S if may_be_cached else frames.PING_S):
+                    refusal = await tunnel.open(Opening(self._method, self._token))
+            except TimeoutError:
+                raise NotSent("The node did not accept the stream in time. Reconnect.") from None
             except Unavailable as error:
                 raise NotSent(error.message) from None
             if refusal is None:

@@ -228,6 +228,19 @@ async def test_new_client_gets_current_cached_resources_until_the_outage_ends(
         assert "reached the registry again" in await client.status()
 
 
+@pytest.mark.usefixtures("no_wait")
+async def test_cache_serves_a_stream_that_the_node_never_accepts(
+    agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await resolve(agent, "web")
+    monkeypatch.setattr(xds, "OPEN_S", 0)
+    monkeypatch.setattr(
+        tunnel.TunneledCall, "send_initial_metadata", lambda *_: asyncio.Event().wait()
+    )
+
+    assert await resolve(agent, "web") == {1}
+
+
 async def test_cache_serves_an_agent_that_a_new_registry_refuses(
     relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
