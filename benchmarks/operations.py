@@ -240,7 +240,8 @@ class ApiClients:
     def look_up(self, question: str) -> None:
         host, port = self._dns
         request = message.make_query(*question.split(), use_edns=0)
-        assert query.udp(request, host, 60, port).answer, question
+        for send in (query.udp, query.tcp):
+            assert send(request, host, 60, port).answer, question
 
     def _endpoints(self) -> None:
         import grpc

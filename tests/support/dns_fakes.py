@@ -8,10 +8,11 @@ from dnslib import EDNS0, RCODE, DNSRecord
 
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns.message import Question
-from waypost._server.api.dns.replies import Replies
+from waypost._server.api.dns.replies import LargeQuery, Replies
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
 from waypost._server.catalog.rows import Row, pack
+from waypost._server.runtime.chunking import at_once
 from waypost.model import Health, Instance, Record
 
 
@@ -103,6 +104,8 @@ class DnsApi:
 
     def send(self, data: bytes, *, over_tcp: bool = False) -> bytes | None:
         reply = self.replies.reply(data, over_tcp)
+        if isinstance(reply, LargeQuery):
+            reply = self.replies.reply_with(reply, at_once(self.replies.look_up(reply)))
         return self.replies.refuse(data, reply) if isinstance(reply, Question) else reply
 
 

@@ -143,7 +143,7 @@ class DnsProxy:
         self._counts = DnsMetrics()
         self._lookups = lookups
         self._servers: list[asyncio.Server] = []
-        self._datagrams: list[Datagrams] = []
+        self._datagrams: list[Datagrams[Question]] = []
         self._connections: set[DnsConnection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -325,7 +325,7 @@ class DnsProxy:
         return _as_reply_to(data, question, entry.body)
 
 
-def _read_all(udp: Datagrams) -> None:
+def _read_all(udp: Datagrams[Question]) -> None:
     until_s = time.thread_time() + READING_S
     while udp.on_readable() and time.thread_time() < until_s:
         pass

@@ -10,7 +10,7 @@ from typing import Final
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns.names import read_host
-from waypost._server.catalog.rows import Row
+from waypost._server.catalog.rows import Row, pack
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, own_records
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
@@ -72,8 +72,10 @@ class CatalogView:
         return own_records(self._members()) if found is None and name == OWN_SERVICE else found
 
     def rows(self, name: str) -> list[Row]:
-        """Return the encoded instances of a service that has a routing rule."""
-        return self._across.catalog.rows(name)
+        """Return the encoded instances of a service that ``service`` has returned."""
+        catalog = self._across.catalog
+        found = catalog.rows(name) if catalog.shows(name) else []
+        return found or list(map(pack, (self.service(name) or {}).values()))
 
     def routing(self, name: str) -> RoutingRule | None:
         """Return the routing rule of a service that ``service`` has returned."""

@@ -48,7 +48,7 @@ class DnsConnection(asyncio.Protocol):
         self._answer = answer
         self._counts = counts
         self._buffer = bytearray()
-        self._is_write_paused = False
+        self._is_write_paused = self._is_held = False
         self._transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
         self.peer: tuple[Any, ...] = ()
@@ -93,6 +93,15 @@ class DnsConnection(asyncio.Protocol):
         self._client_info.note_unread(0)
         self._answer_all()
 
+    def hold(self) -> None:
+        """Answer no further queries until ``release`` is called."""
+        self._is_held = True
+
+    def release(self) -> None:
+        """Continue with the next query in a later time slice."""
+        self._is_held = False
+        scheduler().defer(self._answer_all, Priority.INPUT)
+
     def _answer_all(self) -> None:
         """Answer buffered queries until the time slice ends or the write buffer fills up."""
         if self._transport.is_closing():
@@ -100,7 +109,7 @@ class DnsConnection(asyncio.Protocol):
         data, slices = self._buffer, scheduler()
         at = count = 0
         while (
-            not self._is_write_paused
+            not (self._is_write_paused or self._is_held)
             and (query := _query_at(data, at)) is not None
             and slices.has_time()
         ):
@@ -121,7 +130,9 @@ class DnsConnection(asyncio.Protocol):
             self._start_idle_timer()
         if self._is_write_paused or self._transport.is_closing():
             return
-        if _query_at(data, 0) is not None:
+        if self._is_held:
+            self._transport.pause_reading()
+        elif _query_at(data, 0) is not None:
             self._transport.pause_reading()
             slices.defer(self._answer_all, Priority.INPUT)
         else:

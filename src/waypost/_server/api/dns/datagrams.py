@@ -16,11 +16,10 @@ import struct
 import sys
 from collections.abc import Callable
 from time import perf_counter
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
-from waypost._server.api.dns.message import QUERY_BYTES_MAX, Question
+from waypost._server.api.dns.message import QUERY_BYTES_MAX
 from waypost._server.api.dns.metrics import DnsMetrics
-from waypost._server.api.dns.replies import Alias
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.runtime.scheduler import TIME_SLICE_S
 
@@ -41,11 +40,11 @@ Address = tuple[Any, ...]
 Source = list[tuple[int, int, bytes]]
 """Ancillary data that sets a reply's source address, or an empty list to use the bound address."""
 Send = Callable[[bytes], None]
-Reply = Callable[[bytes], bytes | Question | Alias | None]
-Elsewhere = Callable[[bytes, Question | Alias, Address, Send], None]
-"""A callback that forwards a query upstream.
+_Pending = TypeVar("_Pending")
+Finish = Callable[[bytes, _Pending, Address, Send], None]
+"""A callback for a query that cannot be answered at once.
 
-It takes the raw query, the question or alias to resolve, the client's address and a function that
+It takes the raw query, what remains to resolve or build, the client's address and a function that
 sends the reply.
 """
 
@@ -66,21 +65,21 @@ inline saves a function call for most replies.
 """
 
 
-class Datagrams:
+class Datagrams(Generic[_Pending]):
     """A bound UDP socket that answers DNS queries."""
 
     def __init__(
         self,
         family: int,
         address: Address,
-        reply: Reply,
-        elsewhere: Elsewhere,
+        reply: Callable[[bytes], bytes | _Pending | None],
+        finish: Finish[_Pending],
         counts: DnsMetrics,
         rate: ReplyRate,
     ) -> None:
         """Bind the socket. Raise ``OSError`` if the address is in use."""
         self._reply = reply
-        self._elsewhere = elsewhere
+        self._finish = finish
         self._counts = counts
         self._count = counts.by_udp.count
         self._rate = rate
@@ -138,7 +137,7 @@ class Datagrams:
                     replies.append((source, sender, reply))
                 elif reply is not None:
                     send = functools.partial(self._send, source, sender)
-                    self._elsewhere(data, reply, sender, send)
+                    self._finish(data, reply, sender, send)
                 else:
                     self._counts.ignored += 1
             # The replies to the other queries of this batch must still be sent.

@@ -10,15 +10,15 @@ Additional records are omitted without setting it (RFC 2181, section 9).
 
 A cached reply is always current, with one exception. For a service with more than ``MANY``
 instances, it may be stale by ``STALE_PER_INSTANCE_S`` per instance, because rebuilding it after
-every change would saturate the node.
+every change would saturate the node. That time begins when the reply has been built.
 """
 
 import bisect
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from hashlib import blake2b
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -41,8 +41,9 @@ from waypost._server.api.dns.message import (
     write_bad,
     write_opt,
 )
-from waypost._server.api.dns.zone import DnsRecord, Zone, ZoneAnswer, ZoneData
+from waypost._server.api.dns.zone import DnsRecord, LargeAnswer, Zone, ZoneAnswer, ZoneData
 from waypost._server.registry.namespaces import DnsScope
+from waypost._server.runtime.chunking import Steps
 
 CACHE_ENTRIES_MAX: Final = 8_192
 """The maximum number of cached replies.
@@ -170,6 +171,33 @@ class Alias(msgspec.Struct, frozen=True, gc=False):
         return self.record[_ALIAS_DATA_AT:]
 
 
+Reply = bytes | Question | Alias | None
+"""An encoded reply, a name to resolve upstream, or None if the message should be ignored."""
+
+
+class LargeQuery(msgspec.Struct, frozen=True, gc=False):
+    """A query whose reply is not cached, and takes too long to build in one step."""
+
+    data: bytes
+    question: Question
+    over_tcp: bool
+    scope: DnsScope | None
+
+    @property
+    def key(self) -> Hashable:
+        """A value that is equal for the queries that have the same answer."""
+        return self.question.labels, self.question.kind, self.scope
+
+
+class DatedAnswer(NamedTuple):
+    """An answer, and the state of the node when the lookup began."""
+
+    answer: ZoneAnswer
+    revision: int
+    service_revisions: tuple[int | None, ...]
+    generation: int
+
+
 class Replies:
     """Builds and caches the DNS replies of one node."""
 
@@ -200,25 +228,65 @@ class Replies:
         self._cache: tuple[dict[_Key, _CachedReply], dict[_Key, _CachedReply]] = ({}, {})
         self._cache_bytes = 0
         self._cleared_s = now_s()
+        self._generation = 0
+        """The number of calls of ``forget``, each of which may follow a change of grants."""
 
     def reply(
         self, data: bytes, over_tcp: bool = False, scope: DnsScope | None = None
-    ) -> bytes | Question | Alias | None:
+    ) -> Reply | LargeQuery:
         """Return the encoded reply to a query, or None if the message should be ignored.
 
         If the result is a ``Question``, the caller must forward the query upstream. If the result
-        is an ``Alias``, the caller must resolve the alias target and then call ``with_alias``.
+        is an ``Alias``, the caller must resolve the alias target and then call ``with_alias``. If
+        the result is a ``LargeQuery``, the caller must call ``look_up`` and ``reply_with``.
         """
+        if (cached := self._find(data, over_tcp, scope)) is not None:
+            return self._next(data, cached)
+        question = read_query(data)
+        if question is None:
+            return None
+        if isinstance(question, Bad):
+            return write_bad(data, question)
+        answer = self._zone.answer(question, scope)
+        if answer is None:
+            return question
+        if isinstance(answer, LargeAnswer):
+            return LargeQuery(data, question, over_tcp, scope)
+        dated = DatedAnswer(answer, *self._state_of(answer.services))
+        return self._build_reply(data, question, over_tcp, scope, dated)
+
+    def look_up(self, query: LargeQuery) -> Steps[DatedAnswer]:
+        """Look up the answer in steps, between which the catalog may change."""
+        answer = self._zone.answer(query.question, query.scope)
+        assert answer is not None, "The name of a service is inside the zone."
+        state = self._state_of(answer.services)
+        if isinstance(answer, LargeAnswer):
+            answer = yield from answer.steps
+            yield
+        return DatedAnswer(answer, *state)
+
+    def cached_reply(self, query: LargeQuery) -> bytes | None:
+        """Return the reply to a query if it has been cached meanwhile."""
+        cached = self._find(query.data, query.over_tcp, query.scope)
+        return None if cached is None else self._next(query.data, cached)
+
+    def reply_with(self, query: LargeQuery, answer: DatedAnswer) -> bytes | Alias:
+        """Return the reply to a query, given the answer for any query with the same key."""
+        return self._build_reply(query.data, query.question, query.over_tcp, query.scope, answer)
+
+    def _state_of(self, services: tuple[str, ...]) -> tuple[int, tuple[int | None, ...], int]:
+        return self._known.revision, tuple(map(self._service_revision, services)), self._generation
+
+    def _find(self, data: bytes, over_tcp: bool, scope: DnsScope | None) -> _CachedReply | None:
+        """Return the cached reply to a query if it may be served."""
         cached = self._cache[over_tcp].get(_key_of(data, scope))
         if cached is None or not (
             cached.revision == self._known.revision or self._is_valid(cached)
         ):
-            return self._build_reply(data, over_tcp, scope)
+            return None
         if cached.answer.is_negative and not self._zone.may_deny:
-            return self._build_reply(data, over_tcp, scope)
-        if data[cached.end - _TYPE_AND_CLASS :] != cached.rest:
-            return self._build_reply(data, over_tcp, scope)
-        return self._next(data, cached)
+            return None
+        return cached if data[cached.end - _TYPE_AND_CLASS :] == cached.rest else None
 
     def source_of(
         self, data: bytes, over_tcp: bool, scope: DnsScope | None
@@ -233,10 +301,14 @@ class Replies:
     def expire(self) -> None:
         """Clear the cache if it has grown for ``CACHE_S``."""
         if self._now_s() - self._cleared_s > CACHE_S:
-            self.forget()
+            self._clear()
 
     def forget(self) -> None:
-        """Clear the cache."""
+        """Clear the cache, and keep the answers of unfinished lookups out of it."""
+        self._generation += 1
+        self._clear()
+
+    def _clear(self) -> None:
         for each in self._cache:
             each.clear()
         self._cache_bytes, self._cleared_s = 0, self._now_s()
@@ -281,16 +353,14 @@ class Replies:
         return True
 
     def _build_reply(
-        self, data: bytes, over_tcp: bool, scope: DnsScope | None
-    ) -> bytes | Question | Alias | None:
-        question = read_query(data)
-        if question is None:
-            return None
-        if isinstance(question, Bad):
-            return write_bad(data, question)
-        answer = self._zone.answer(question, scope)
-        if answer is None:
-            return question
+        self,
+        data: bytes,
+        question: Question,
+        over_tcp: bool,
+        scope: DnsScope | None,
+        dated: DatedAnswer,
+    ) -> bytes | Alias:
+        answer = dated.answer
         if not answer.is_ours:
             return self._render(data, question, answer)
         if answer.takes_one and self._forwards and question.kind in (A, AAAA):
@@ -299,12 +369,13 @@ class Replies:
                 return alias
         limit = TCP_BYTES_MAX if over_tcp else question.payload
         rest = data[question.end - _TYPE_AND_CLASS :]
-        cached = _CachedReply(question, answer, rest, limit, self._known.revision)
-        cached.revisions = tuple(map(self._service_revision, answer.services))
+        cached = _CachedReply(question, answer, rest, limit, dated.revision)
+        cached.revisions = dated.service_revisions
         if answer.considered > MANY:
             cached.good_until_s = self._now_s() + answer.considered * STALE_PER_INSTANCE_S
         self._reshuffle(cached)
-        self._store(_key_of(data, scope), cached, over_tcp)
+        if dated.generation == self._generation:
+            self._store(_key_of(data, scope), cached, over_tcp)
         return self._next(data, cached)
 
     def _store(self, key: _Key, cached: _CachedReply, over_tcp: bool) -> None:
@@ -315,7 +386,7 @@ class Replies:
             sum(map(len, self._cache)) >= CACHE_ENTRIES_MAX
             or self._cache_bytes + cached.size > CACHE_BYTES_MAX
         ):
-            self.forget()
+            self._clear()
         self._cache[over_tcp][key] = cached
         self._cache_bytes += cached.size
 

@@ -26,6 +26,7 @@ from waypost._server.api.dns.forwarder import (
     read_records,
     write_question,
 )
+from waypost._server.api.dns.large_queries import LargeQueries
 from waypost._server.api.dns.message import (
     NOERROR,
     NXDOMAIN,
@@ -37,7 +38,14 @@ from waypost._server.api.dns.message import (
 )
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.names import read_host
-from waypost._server.api.dns.replies import Alias, Replies, digest_of, put_in_order
+from waypost._server.api.dns.replies import (
+    Alias,
+    LargeQuery,
+    Replies,
+    Reply,
+    digest_of,
+    put_in_order,
+)
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
@@ -94,11 +102,12 @@ class DnsServer:
         self._scope: DnsScope | None = None
         """The scope of the clients on this node's own ports."""
         self._reply_rate = ReplyRate(time.monotonic, random)
-        self._datagrams: list[Datagrams] = []
+        self._datagrams: list[Datagrams[Question | Alias | LargeQuery]] = []
         self._servers: list[asyncio.Server] = []
         self._tls_listener: TlsListener | None = None
         self._connections: set[DnsConnection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._large = LargeQueries(self._replies, self._tasks)
 
     def _note_unknown(self, services: tuple[str, ...]) -> None:
         # The other meanings of a name treat its first labels as a tag, which few clients use.
@@ -162,10 +171,10 @@ class DnsServer:
 
     def _open_udp(self, family: socket.AddressFamily, address: Address) -> None:
         self._datagrams.append(
-            Datagrams(family, address, self._reply, self._forward, self._counts, self._reply_rate)
+            Datagrams(family, address, self._reply, self._finish, self._counts, self._reply_rate)
         )
 
-    def _reply(self, data: bytes, over_tcp: bool = False) -> bytes | Question | Alias | None:
+    def _reply(self, data: bytes, over_tcp: bool = False) -> Reply | LargeQuery:
         return self._replies.reply(data, over_tcp, self._scope)
 
     def _close_datagrams(self) -> None:
@@ -224,10 +233,36 @@ class DnsServer:
 
     def _answer_connection(self, connection: DnsConnection, data: bytes) -> None:
         reply = self._reply(data, over_tcp=True)
+        if not isinstance(reply, LargeQuery):
+            self._finish(data, reply, connection.peer, connection.send, over_tcp=True)
+            return
+
+        def deliver(built: Reply) -> None:
+            connection.release()
+            self._finish(data, built, connection.peer, connection.send, over_tcp=True)
+
+        # Otherwise, a client that does not read could make the node buffer many large replies.
+        connection.hold()
+        self._large.add(reply, deliver)
+
+    def _finish(
+        self,
+        data: bytes,
+        reply: Reply | LargeQuery,
+        sender: Address,
+        send: Send,
+        *,
+        over_tcp: bool = False,
+    ) -> None:
+        """Send the reply to a query, after building or resolving it if that is necessary."""
         if isinstance(reply, bytes):
-            connection.send(reply)
+            send(reply)
+        elif isinstance(reply, LargeQuery):
+            self._large.add(
+                reply, lambda built: self._finish(data, built, sender, send, over_tcp=over_tcp)
+            )
         elif reply is not None:
-            self._forward(data, reply, connection.peer, connection.send, over_tcp=True)
+            self._forward(data, reply, sender, send, over_tcp=over_tcp)
         else:
             self._counts.ignored += 1
 
@@ -239,7 +274,12 @@ class DnsServer:
         The reply is empty if the query should be ignored.
         """
         data, over_tcp, revision = request.query, request.over_tcp, self._registry.node.revision
-        reply = about = self._replies.reply(data, over_tcp, scope)
+        reply = self._replies.reply(data, over_tcp, scope)
+        if isinstance(reply, LargeQuery):
+            built = asyncio.Queue[Reply]()
+            self._large.add(reply, built.put_nowait)
+            reply = await built.get()
+        about = reply
         if isinstance(reply, Question | Alias):
             if not request.may_forward and self._forwarder_for(reply, sender):
                 return AgentReply(b"", owner=self._owner_of_target(reply), needs_upstream=True)

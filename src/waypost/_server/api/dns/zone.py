@@ -64,7 +64,7 @@ from waypost._server.catalog.rows import Row, by_version, confirmed, unpack
 from waypost._server.registry.namespaces import DnsScope, full_name
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.split_weights import fractions_of, weights_of
-from waypost._server.runtime.chunking import at_once
+from waypost._server.runtime.chunking import Steps, at_once, batches
 from waypost.model import Record, dotted_name, is_pickable, namespace_of
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
@@ -83,6 +83,8 @@ record takes 16 bytes.
 """
 SRV_RECORDS_MAX: Final = 2_048
 """The maximum number of SRV records per answer. More would not fit in a 64 KiB DNS message."""
+LARGE: Final = 1_000
+"""The instance count above which an answer is built in steps, because it takes over 10 ms."""
 SPLIT_RECORDS_MAX: Final = 1_000
 """The approximate maximum number of records per answer for a service with a split.
 
@@ -129,7 +131,7 @@ class ZoneData(Protocol):
         ...
 
     def rows(self, name: str) -> list[Row]:
-        """Return the encoded instances of a service that has a routing rule."""
+        """Return the encoded instances of a service that ``service`` has returned."""
         ...
 
     def routing(self, name: str) -> RoutingRule | None:
@@ -206,6 +208,13 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
         return self.code == NXDOMAIN
 
 
+class LargeAnswer(msgspec.Struct, frozen=True):
+    """The answer for a large service, which the caller must build by running ``steps``."""
+
+    services: tuple[str, ...]
+    steps: Steps[ZoneAnswer]
+
+
 class Zone:
     """The authoritative zone for a registry's domains."""
 
@@ -225,7 +234,9 @@ class Zone:
         self.own_address: bytes | None = None
         """This server's packed IP address, or None if it is unknown."""
 
-    def answer(self, question: Question, scope: DnsScope | None = None) -> ZoneAnswer | None:
+    def answer(
+        self, question: Question, scope: DnsScope | None = None
+    ) -> ZoneAnswer | LargeAnswer | None:
         """Answer a question, or return None if the name is outside the registry's domains."""
         meaning = self.names.meaning_of(question.labels)
         if isinstance(meaning, ForeignName):
@@ -233,7 +244,11 @@ class Zone:
         if question.rr_class not in (message.IN, message.CLASS_ANY):
             return ZoneAnswer(REFUSED, is_ours=False)
         answer = self._answer(question, meaning, scope)
-        if answer is None or not answer.is_negative:
+        return self._unless_doubtful(answer) if isinstance(answer, ZoneAnswer) else answer
+
+    def _unless_doubtful(self, answer: ZoneAnswer) -> ZoneAnswer:
+        """Replace NXDOMAIN with SERVFAIL if this node may be missing the instances."""
+        if not answer.is_negative:
             return answer
         if self.may_deny and not self._names_unreached_site(answer.services):
             return answer
@@ -253,7 +268,7 @@ class Zone:
 
     def _answer(
         self, question: Question, meaning: Meaning, scope: DnsScope | None
-    ) -> ZoneAnswer | None:
+    ) -> ZoneAnswer | LargeAnswer | None:
         match meaning:
             case OfService(candidates):
                 return self._service(question, candidates, scope)
@@ -283,7 +298,7 @@ class Zone:
 
     def _service(
         self, question: Question, candidates: tuple[Candidate, ...], scope: DnsScope | None
-    ) -> ZoneAnswer:
+    ) -> ZoneAnswer | LargeAnswer:
         count = len(candidates)
         if scope is not None:
             candidates = _within(scope, candidates)
@@ -298,43 +313,55 @@ class Zone:
             if len(names) < count or any(map(self._known.hides, names)):
                 return ZoneAnswer(REFUSED, is_ours=False)
             return self._negative(question, NXDOMAIN, services=names)
-        limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
-        rule = self._known.routing(candidate.service)
+        steps = self._instances(question, candidate, names)
+        return LargeAnswer(names, steps) if len(registered) > LARGE else at_once(steps)
+
+    def _instances(
+        self, question: Question, candidate: Candidate, names: tuple[str, ...]
+    ) -> Steps[ZoneAnswer]:
+        """Answer with the instances that a service has at the first step."""
+        limit, tag = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX, candidate.tag
+        rule, rows = self._known.routing(candidate.service), self._known.rows(candidate.service)
         if rule is None:
-            records = _usable(self._rotated(registered, limit), candidate.tag, limit)
+            records = yield from self._sample(rows, tag, limit)
         else:
-            rows, tag = self._known.rows(candidate.service), candidate.tag
-            records = self._best_records(rule, confirmed(rows), tag, limit)
-            records = records or self._best_records(rule, rows, tag, limit)
+            records = yield from self._best_records(rule, confirmed(rows), tag, limit)
+            records = records or (yield from self._best_records(rule, rows, tag, limit))
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
-            answer = self._service_answer(question, records, rule, ttl_s)
+            answer = yield from self._service_answer(question, records, rule, ttl_s)
         else:
             answer = self._negative(question, NXDOMAIN)
-        return msgspec.structs.replace(answer, services=names, considered=len(registered))
+        answer = msgspec.structs.replace(answer, services=names, considered=len(rows))
+        return self._unless_doubtful(answer)
 
     def _best_records(
         self, rule: RoutingRule, among: Iterable[Row], tag: str, limit: int
-    ) -> list[Record]:
+    ) -> Steps[list[Record]]:
         """Return records of the best tier of versions that has a usable instance."""
-        groups = by_version(among)
+        groups: dict[str, list[Row]] = {}
+        for batch in batches(among):
+            for version, rows in by_version(batch).items():
+                groups.setdefault(version, []).extend(rows)
+            yield
         for tier in tiers_of(rule, groups):
             if rule.shares_among(tier):
-                records = self._split_records(rule, groups, tag)
+                records = yield from self._split_records(rule, groups, tag)
             else:
                 rows = [row for version in tier for row in groups[version]]
-                records = self._sample(rows, tag, limit)
+                records = yield from self._sample(rows, tag, limit)
             if records:
                 return records
         return []
 
-    def _sample(self, rows: list[Row], tag: str, limit: int) -> list[Record]:
+    def _sample(self, rows: list[Row], tag: str, limit: int) -> Steps[list[Record]]:
+        """Return up to ``limit`` usable records, starting at a random row if there are more."""
         start = int(self._random() * len(rows)) if len(rows) > limit else 0
-        return _usable(map(unpack, rows[start:] + rows[:start]), tag, limit)
+        return _usable(rows[start:] + rows[:start], tag, limit)
 
     def _split_records(
         self, rule: RoutingRule, groups: Mapping[str, list[Row]], tag: str
-    ) -> list[Record]:
+    ) -> Steps[list[Record]]:
         """Return usable records that fit in an answer, dividing the room by the versions' shares.
 
         Each version is sampled separately, because a sample of all instances could miss one.
@@ -344,7 +371,7 @@ class Zone:
         # A version's room depends on the larger versions that are usable, so those come first.
         for version in sorted(shares, key=shares.__getitem__, reverse=True):
             room = _room(rule.shares_among([*usable, version])[version])
-            if records := self._sample(groups[version], tag, room):
+            if records := (yield from self._sample(groups[version], tag, room)):
                 usable[version] = records
         return [
             record
@@ -352,23 +379,17 @@ class Zone:
             for record in usable[version][: _room(share)]
         ]
 
-    def _rotated(self, registered: Mapping[str, Record], limit: int) -> Iterable[Record]:
-        """Return the records, decoded lazily from a random position if an answer cannot use all."""
-        if len(registered) <= limit:
-            return registered.values()
-        ids = list(registered)
-        start = int(self._random() * len(ids))
-        return map(registered.__getitem__, ids[start:] + ids[:start])
-
     def _service_answer(
         self, question: Question, records: list[Record], rule: RoutingRule | None, ttl_s: int
-    ) -> ZoneAnswer:
+    ) -> Steps[ZoneAnswer]:
         if question.kind == SRV:
-            return self._positive(question, self._srv_records(question, records, rule, ttl_s))
-        fractions = rule and at_once(fractions_of(rule, _candidates(records)))
+            items = yield from self._srv_records(question, records, rule, ttl_s)
+            return self._positive(question, items)
+        fractions = rule and (yield from fractions_of(rule, _candidates(records)))
         shares: dict[bytes, float] = {}
         aliases: dict[bytes, float] = {}
         for record, share in zip(records, fractions or map(_share, records), strict=True):
+            yield
             host = read_host(record.instance.host)
             if not share:
                 continue
@@ -389,16 +410,17 @@ class Zone:
 
     def _srv_records(
         self, question: Question, records: list[Record], rule: RoutingRule | None, ttl_s: int
-    ) -> tuple[DnsRecord, ...]:
+    ) -> Steps[tuple[DnsRecord, ...]]:
         """Build an SRV record for each instance, with its address as an additional record."""
         size = self.names.below(question.labels)
         domain = write_name(question.labels[-size:])
         at = question.offset_of(size)
         to_domain = bytes((0xC0 | at >> 8, at & 0xFF))
-        weights = rule and at_once(weights_of(rule, _candidates(records)))
+        weights = rule and (yield from weights_of(rule, _candidates(records)))
         scale = _COARSE if weights else _scale_of(records)
         items: list[DnsRecord] = []
         for record, share in zip(records, weights or map(_share, records), strict=True):
+            yield
             host = read_host(record.instance.host)
             # A record with a weight of 0 would still receive calls (RFC 2782), so it is omitted.
             if host is None or not share:
@@ -545,18 +567,20 @@ def _within(scope: DnsScope, candidates: tuple[Candidate, ...]) -> tuple[Candida
     return tuple(found)
 
 
-def _usable(records: Iterable[Record], tag: str, limit: int) -> list[Record]:
+def _usable(rows: list[Row], tag: str, limit: int) -> Steps[list[Record]]:
     """Return up to ``limit`` resolvable records, with ``tag`` in any case if it is set."""
-    if tag:
-        records = (r for r in records if tag in map(str.lower, r.instance.tags))
     pickable, suspect = list[Record](), list[Record]()
-    for record in records:
-        if is_pickable(record):
-            pickable.append(record)
-            if len(pickable) == limit:
-                break
-        elif record.suspect and not pickable:
-            suspect.append(record)
+    for batch in batches(rows):
+        for record in map(unpack, batch):
+            if tag and tag not in map(str.lower, record.instance.tags):
+                continue
+            if is_pickable(record):
+                pickable.append(record)
+                if len(pickable) == limit:
+                    return pickable
+            elif record.suspect and not pickable:
+                suspect.append(record)
+        yield
     return pickable or resolvable(suspect, None)[:limit]
 
 

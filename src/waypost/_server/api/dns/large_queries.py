@@ -1,0 +1,79 @@
+"""Look up the answers for large services in time slices, one answer at a time.
+
+The queries that wait for the same answer share one lookup, even if they need different replies.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Generator, Hashable
+from contextvars import Context
+from typing import Final
+
+from waypost._server.api.dns.message import SERVFAIL
+from waypost._server.api.dns.replies import Alias, DatedAnswer, LargeQuery, Replies, Reply
+from waypost._server.runtime.chunking import cooperatively, in_slices
+
+log = logging.getLogger("waypost.api.dns")
+
+ANSWERS_MAX: Final = 64
+"""The maximum number of answers in the queue. With a longer queue, resolvers would time out."""
+BYTES_MAX: Final = 8 << 20
+"""The memory limit for waiting queries, which fits those of a busy node during one lookup."""
+_QUERY_BYTES: Final = 1_024
+"""The approximate memory that a waiting query uses in addition to its message."""
+
+Deliver = Callable[[Reply], None]
+
+
+class LargeQueries:
+    """The queries that wait for their reply."""
+
+    def __init__(self, replies: Replies, tasks: set[asyncio.Task[None]]) -> None:
+        """``tasks`` contains the task that builds the replies while it runs."""
+        self._replies, self._tasks = replies, tasks
+        self._waiting: dict[Hashable, list[tuple[LargeQuery, Deliver]]] = {}
+        self._bytes = 0
+
+    def add(self, query: LargeQuery, deliver: Deliver) -> None:
+        """Pass a query's reply to ``deliver``. The reply is SERVFAIL if too many queries wait."""
+        has_room = query.key in self._waiting or len(self._waiting) < ANSWERS_MAX
+        if not has_room or self._bytes >= BYTES_MAX:
+            deliver(self._failure(query))
+            return
+        if not self._bytes:
+            # The task must not count toward the account of the first query.
+            task = asyncio.create_task(self._answer_all(), context=Context())
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        self._waiting.setdefault(query.key, []).append((query, deliver))
+        self._bytes += _size_of(query)
+
+    async def _answer_all(self) -> None:
+        while self._waiting:
+            queries = self._waiting.pop(next(iter(self._waiting)))
+            answer: DatedAnswer | None = None
+            async for query, deliver in cooperatively(queries):
+                reply: bytes | Alias | None = None
+                with _logging_errors():
+                    if (reply := self._replies.cached_reply(query)) is None:
+                        answer = answer or await in_slices(self._replies.look_up(query))
+                        reply = self._replies.reply_with(query, answer)
+                with _logging_errors():
+                    deliver(reply or self._failure(query))
+            self._bytes -= sum(_size_of(query) for query, _ in queries)
+
+    def _failure(self, query: LargeQuery) -> bytes:
+        return self._replies.refuse(query.data, query.question, SERVFAIL)
+
+
+def _size_of(query: LargeQuery) -> int:
+    return _QUERY_BYTES + len(query.data)
+
+
+@contextlib.contextmanager
+def _logging_errors() -> Generator[None]:
+    try:
+        yield
+    except Exception:  # The other queries must still get their replies.
+        log.exception("Failed to answer a DNS query.")
