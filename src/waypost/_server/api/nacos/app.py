@@ -14,7 +14,7 @@ import msgspec
 from waypost._protocol.commands import OperatorValues, OverrideField
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
-from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response
+from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
 from waypost._server.api.http_server.errors import WrongMethod, headers_of, status_of
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse
@@ -39,7 +39,7 @@ from waypost._server.interop.nacos.instances import host_of, id_of, meta_of, tim
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.errors import (
     Invalid,
     Unauthenticated,
@@ -202,7 +202,7 @@ class NacosApi(HttpApi[_Route]):
             result = Envelope(0, "success", result)
         if isinstance(result, str):
             return BufferedResponse.of(result.encode(), content_type=b"text/plain;charset=UTF-8")
-        return BufferedResponse.of(msgspec.json.encode(result), content_type=b"application/json")
+        return response_of(await _encode(result), b"application/json", [])
 
     def error_response(self, error: Exception) -> BufferedResponse:
         """Return an error response in the JSON envelope format of Nacos API version 3.
@@ -244,13 +244,14 @@ class NacosApi(HttpApi[_Route]):
     async def _service_info(self, given: NacosParameters) -> object:
         await (hosts := self._list(given)).prepare()
         hosts.require_complete()
-        info = hosts.service_info(given.clusters or given.cluster_name, given.healthy_only)
+        clusters = given.clusters or given.cluster_name
+        info = hosts.info_with(clusters, _LongArray(hosts.hosts(clusters, given.healthy_only)))
         return info | {"name": given.name().grouped, "cacheMillis": POLL_MS, "allIPs": False}
 
     async def _hosts(self, given: NacosParameters) -> object:
         await (hosts := self._list(given)).prepare()
         hosts.require_complete()
-        return hosts.hosts(given.cluster_name, given.healthy_only)
+        return _LongArray(hosts.hosts(given.cluster_name, given.healthy_only))
 
     async def _host(self, given: NacosParameters) -> object:
         name, given = given.name(), await self._located(given)
@@ -363,3 +364,22 @@ def _unknown(given: NacosParameters) -> UnknownInstance:
         f"No Nacos client has registered {join_host_port(given.ip[:80], given.port or 0)} in "
         f"{given.name().grouped!r}. Check the cluster and the namespace, or register the instance."
     )
+
+
+class _LongArray:
+    """The encoded items of a JSON array that may be too long to copy in one step."""
+
+    def __init__(self, items: list[bytes]) -> None:
+        self.items = items
+
+
+async def _encode(result: object) -> list[bytes]:
+    """Return the JSON of a result in chunks. The result may contain one ``_LongArray``."""
+    items: list[bytes] = []
+
+    def leave_gap(array: _LongArray) -> msgspec.Raw:
+        items.extend(array.items)
+        return msgspec.Raw(b"[\0]")  # JSON never contains this byte unescaped.
+
+    start, _, end = msgspec.json.encode(result, enc_hook=leave_gap).partition(b"\0")
+    return await json_array(items, start, end)

@@ -224,8 +224,8 @@ class HostList:
                 if self._catalog_revision < needed:
                     await in_slices(self._encode_changes())
 
-    def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
-        """Return the hosts as a JSON array.
+    def hosts(self, clusters: str, healthy_only: bool = False) -> list[bytes]:
+        """Return the JSON of each host.
 
         ``clusters`` is a comma-separated list of the clusters to include. An empty string includes
         all clusters.
@@ -248,10 +248,14 @@ class HostList:
             if tiers := tiers_of(self._rule, (h.version for h in found if h.healthy and h.weight)):
                 best = set(tiers[0])
                 found = [host for host in found if host.version in best or not host.healthy]
-        return msgspec.Raw(b"[%b]" % b",".join([host.json for host in found]))
+        return [host.json for host in found]
 
     def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
-        hosts = self.hosts(clusters, healthy_only)
+        hosts = b",".join(self.hosts(clusters, healthy_only))
+        return self.info_with(clusters, msgspec.Raw(b"[%b]" % hosts))
+
+    def info_with(self, clusters: str, hosts: object) -> dict[str, object]:
+        """Return the service info for hosts that were just read."""
         # A client only accepts a host list that has a newer timestamp than its current list. The
         # current list may have come from another node, so use the wall clock, which is comparable
         # across nodes.
