@@ -24,9 +24,11 @@ from collections.abc import Callable
 from typing import Final, Literal
 from urllib.parse import quote, unquote
 
+from waypost._protocol.name_caches import name_cache
 from waypost._server.registry.namespaces import Namespace, full_name, short_name
 from waypost.errors import Invalid
 from waypost.model import ServiceName, dotted_name, is_lane, lane_name, split_lane, validate_service
+from waypost.model._limits import STRING_CHARS_MAX
 
 Variant = Literal["", "h2", "grpc"]
 HTTP1: Final = ""
@@ -37,6 +39,8 @@ ROUTE_PREFIX: Final = "waypost:"
 """The text before the cluster in a route's name, which distinguishes it from Envoy's own routes."""
 MARKED_SUFFIX: Final = ":marked"
 """The end of the name of a route that leads marked calls to ordinary instances."""
+_CACHED: Final = 512
+"""The number of parsed names to cache. One step of a stream parses each of its names many times."""
 
 
 def service_of(name: str) -> ServiceName:
@@ -51,6 +55,10 @@ def lane_of(name: str) -> str:
 
 def catalog_name_of(name: str) -> ServiceName:
     """Return the service and the lane in a resource name, or "" if the name is invalid."""
+    return _parse_cached(name) if len(name) <= STRING_CHARS_MAX else _parse(name)
+
+
+def _parse(name: str) -> ServiceName:
     bare, _, port = name.partition(":")
     # "*" is the xDS wildcard, not a service name.
     if not (port.isdecimal() or port in (HTTP1, HTTP2, GRPC)) or bare == "*":
@@ -60,6 +68,9 @@ def catalog_name_of(name: str) -> ServiceName:
     except Invalid:
         return ""
     return "" if is_lane(split_lane(found)[0]) else found
+
+
+_parse_cached: Final = name_cache(_CACHED)(_parse)
 
 
 def variant_of(name: str) -> Variant:
