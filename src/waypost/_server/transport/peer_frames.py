@@ -137,7 +137,7 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bootstraps_secured: bool = False
     """True if the cluster must enable authentication, and the node has not seen that happen yet.
 
-    Until that entry is committed, the log looks like the log of an open registry. A node without a
+    Until authentication is enabled, the log looks like that of an open registry. A node without a
     cluster reports whether its own options require authentication.
     """
 

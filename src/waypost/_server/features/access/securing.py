@@ -1,7 +1,7 @@
 """Delay opening a node's listeners until the registry requires authentication.
 
-If a new registry has a secret or a public address, the first log entry enables authentication. An
-unauthenticated client therefore never has a chance to make itself an admin. A new cluster is
+If a new registry has a secret or a public address, it enables authentication before it serves
+clients. An unauthenticated client therefore cannot make itself an admin. A new cluster is
 secured if any initial member requires it, and the bootstrap responses tell all other nodes to wait.
 
 If the registry already exists and does not require authentication, the node fails to start. One
