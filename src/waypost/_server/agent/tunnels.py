@@ -267,8 +267,12 @@ class _Tunnel(asyncio.Protocol):
             return
         for kind, _, body in self._frames.feed(data):
             self._frames = None
-            is_refused = kind == wire.FAULT
-            self._finish(error_of(wire.decode_fault(body)) if is_refused else BufferedResponse.of())
+            if kind == wire.PIECE:
+                self._finish(BufferedResponse.of())
+            elif kind == wire.FAULT:
+                self._finish(error_of(wire.decode_fault(body)))
+            else:
+                self._finish(NotSent(f"The node sent an unexpected frame of type {kind}."))
 
     def on_message_begin(self) -> None:
         if self._response is None or self._response.done():

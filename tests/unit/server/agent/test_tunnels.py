@@ -34,6 +34,14 @@ async def open_tunnel(received: SharedLimit | None = None, account: str = "") ->
     return tunnel
 
 
+async def test_only_the_expected_frame_opens_a_tunnel() -> None:
+    tunnel = _Tunnel(SharedLimit(1))
+    tunnel.connection_made(Mock(is_closing=Mock(return_value=False)))
+
+    with pytest.raises(NotSent):
+        await exchange(tunnel, encode_frame(wire.GOING, 0))
+
+
 async def test_malformed_response_fails_its_request() -> None:
     tunnel = await open_tunnel()
 

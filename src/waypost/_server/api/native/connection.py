@@ -312,4 +312,8 @@ class NativeConnection(FramedConnection):
         """
         self.is_going_away = True
         self._is_leaving = is_stopping
-        self.send(wire.GOING, 0, wire.encode(to) if to else b"")
+        body = wire.encode(to) if to else b""
+        if self.handler.is_handshake_done:
+            self.send(wire.GOING, 0, body)
+        else:
+            self.unsent_going = body

@@ -76,6 +76,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         "is_tls",
         "last_contact_ns",
         "transport",
+        "unsent_going",
         "was_reset",
     )
 
@@ -107,6 +108,12 @@ class FramedConnection(asyncio.Protocol, ABC):
         """The most recent nonzero ping id that the client returned in a PONG frame."""
         self.addresses: tuple[str, ...] = ()
         """The addresses of the nodes that the client has received."""
+        self.unsent_going: bytes | None = None
+        """The body of a GOING frame that must follow WELCOME.
+
+        Until its HELLO, a client could be a node or an agent's tunnel. Those would take GOING for
+        the response to their first frame.
+        """
 
     @abstractmethod
     def _take(self, frames: list[Frame]) -> None:

@@ -523,6 +523,9 @@ class RequestHandler:
             self._node.catalog.identities.has_namespaces,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))
+        going, self._connection.unsent_going = self._connection.unsent_going, None
+        if going is not None:
+            self._connection.send(wire.GOING, 0, going)
 
     def _log_in(self, frame_id: int, text: str) -> None:
         """Exchange a JWT for a token, and keep the connection open until that token expires."""

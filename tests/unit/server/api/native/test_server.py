@@ -183,6 +183,17 @@ async def test_peer_is_accepted_over_the_file_limit(native: NativeHarness) -> No
     assert await peer.receive(BOOTSTRAP_RESPONSE, 1) == b"bootstrap"
 
 
+async def test_going_waits_until_a_connection_has_sent_hello(native: NativeHarness) -> None:
+    peer = await native.connect(hello=False)
+    peer.responds_to_pings = False
+    await wait_until(lambda: native.server.connections, "the node has accepted the connection")
+
+    native.server.move_clients()
+    peer.send_frame(wire.HELLO, 1, wire.Hello(wire.PROTOCOL_VERSION))
+
+    assert [(await peer.frame())[0] for _ in range(2)] == [wire.WELCOME, wire.GOING]
+
+
 async def test_requests_are_served_after_going(
     native: NativeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
