@@ -494,6 +494,8 @@ class Channel:
         # Wake the waiters first, so that their requests are sent together with the listener's.
         self._notify_waiters()
         self._listener.connected(connection)
+        if connection.is_going_away:  # The request arrived before there was a callback.
+            connection.on_going()
 
     def _warn_of_end(self, left_ms: int) -> None:
         """Schedule a warning that the token is about to expire.

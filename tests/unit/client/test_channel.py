@@ -18,6 +18,7 @@ from waypost._client.connection import Connection
 from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
+from waypost._protocol.frames import encode_frame
 from waypost.errors import Unavailable
 
 pytestmark = on_virtual_time
@@ -144,6 +145,21 @@ async def test_connection_to_a_silent_node_ends_at_its_deadline() -> None:
 
         assert await listener.received.get() is None
         second = await listener.received.get()
+        assert second is not None
+        assert second.address == nodes[1].address
+
+
+async def test_going_right_after_welcome_causes_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+    receive, frames = Connection.data_received, [encode_frame(wire.GOING, 0)]
+    monkeypatch.setattr(
+        Connection, "data_received", lambda self, data: receive(self, data + b"".join(frames))
+    )
+
+    async with scenario(2) as (_, listener, nodes):
+        await listener.received.get()
+        frames.clear()
+        second = await listener.received.get()
+
         assert second is not None
         assert second.address == nodes[1].address
 

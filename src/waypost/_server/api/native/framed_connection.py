@@ -111,8 +111,8 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.unsent_going: bytes | None = None
         """The body of a GOING frame that must follow WELCOME.
 
-        Until its HELLO, a client could be a node or an agent's tunnel. Those would take GOING for
-        the response to their first frame.
+        Before HELLO, the other side could be a node or an agent's tunnel, which would mistake GOING
+        for the response to its first frame.
         """
 
     @abstractmethod

@@ -94,6 +94,8 @@ class WaypostBackend(Backend):
             connection.on_going = lambda: connection.abort(
                 "The node asked its clients to reconnect to another node."
             )
+            if connection.is_going_away:
+                connection.on_going()
             # A watch request produces events but no response, so this future completes only if the
             # watch fails.
             request = wire.encode(wire.Watch("", partial=True, rule=True))
