@@ -54,7 +54,7 @@ from waypost.errors import Unavailable, WaypostError
 TOKEN_S: Final = 1.0
 """How often a stream compares its default token, whose file the agent reads every second."""
 OPEN_S: Final = 2.0
-"""How long a node may take to accept a stream if the cache may be able to serve it.
+"""The timeout for opening a stream that the cache could serve instead.
 
 The agent's own connection can be healthy while that of one stream hangs, and gRPC concludes after
 15 s without a response that a service does not exist.

@@ -19,7 +19,7 @@ log = logging.getLogger("waypost.api.dns")
 ANSWERS_MAX: Final = 64
 """The maximum number of answers in the queue. With a longer queue, resolvers would time out."""
 BYTES_MAX: Final = 8 << 20
-"""The memory limit for waiting queries, which fits those of a busy node during one lookup."""
+"""The memory limit for waiting queries. A busy node receives fewer queries during one lookup."""
 _QUERY_BYTES: Final = 1_024
 """The approximate memory that a waiting query uses in addition to its message."""
 
@@ -53,11 +53,15 @@ class LargeQueries:
         while self._waiting:
             queries = self._waiting.pop(next(iter(self._waiting)))
             answer: DatedAnswer | None = None
+            has_looked_up = False
             async for query, deliver in cooperatively(queries):
                 reply: bytes | Alias | None = None
                 with _logging_errors():
-                    if (reply := self._replies.cached_reply(query)) is None:
-                        answer = answer or await in_slices(self._replies.look_up(query))
+                    reply = self._replies.cached_reply(query)
+                    if reply is None and not has_looked_up:
+                        has_looked_up = True
+                        answer = await in_slices(self._replies.look_up(query))
+                    if reply is None and answer is not None:
                         reply = self._replies.reply_with(query, answer)
                 with _logging_errors():
                     deliver(reply or self._failure(query))

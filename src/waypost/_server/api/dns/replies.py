@@ -229,7 +229,7 @@ class Replies:
         self._cache_bytes = 0
         self._cleared_s = now_s()
         self._generation = 0
-        """The number of calls of ``forget``, each of which may follow a change of grants."""
+        """Incremented by ``forget``, so that a lookup that used outdated grants is not cached."""
 
     def reply(
         self, data: bytes, over_tcp: bool = False, scope: DnsScope | None = None

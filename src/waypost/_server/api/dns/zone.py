@@ -244,9 +244,9 @@ class Zone:
         if question.rr_class not in (message.IN, message.CLASS_ANY):
             return ZoneAnswer(REFUSED, is_ours=False)
         answer = self._answer(question, meaning, scope)
-        return self._unless_doubtful(answer) if isinstance(answer, ZoneAnswer) else answer
+        return self._servfail_if_incomplete(answer) if isinstance(answer, ZoneAnswer) else answer
 
-    def _unless_doubtful(self, answer: ZoneAnswer) -> ZoneAnswer:
+    def _servfail_if_incomplete(self, answer: ZoneAnswer) -> ZoneAnswer:
         """Replace NXDOMAIN with SERVFAIL if this node may be missing the instances."""
         if not answer.is_negative:
             return answer
@@ -319,29 +319,34 @@ class Zone:
     def _instances(
         self, question: Question, candidate: Candidate, names: tuple[str, ...]
     ) -> Steps[ZoneAnswer]:
-        """Answer with the instances that a service has at the first step."""
+        """Build the answer from the instances that exist when the first step runs."""
         limit, tag = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX, candidate.tag
         rule, rows = self._known.routing(candidate.service), self._known.rows(candidate.service)
         if rule is None:
             records = yield from self._sample(rows, tag, limit)
         else:
-            records = yield from self._best_records(rule, confirmed(rows), tag, limit)
-            records = records or (yield from self._best_records(rule, rows, tag, limit))
+            records = yield from self._best_records(rule, rows, confirmed, tag, limit)
+            records = records or (yield from self._best_records(rule, rows, iter, tag, limit))
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
             answer = yield from self._service_answer(question, records, rule, ttl_s)
         else:
             answer = self._negative(question, NXDOMAIN)
         answer = msgspec.structs.replace(answer, services=names, considered=len(rows))
-        return self._unless_doubtful(answer)
+        return self._servfail_if_incomplete(answer)
 
     def _best_records(
-        self, rule: RoutingRule, among: Iterable[Row], tag: str, limit: int
+        self,
+        rule: RoutingRule,
+        among: list[Row],
+        select: Callable[[list[Row]], Iterable[Row]],
+        tag: str,
+        limit: int,
     ) -> Steps[list[Record]]:
         """Return records of the best tier of versions that has a usable instance."""
         groups: dict[str, list[Row]] = {}
         for batch in batches(among):
-            for version, rows in by_version(batch).items():
+            for version, rows in by_version(select(batch)).items():
                 groups.setdefault(version, []).extend(rows)
             yield
         for tier in tiers_of(rule, groups):

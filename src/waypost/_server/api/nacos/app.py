@@ -381,5 +381,5 @@ async def _encode(result: object) -> list[bytes]:
         items.extend(array.items)
         return msgspec.Raw(b"[\0]")  # JSON never contains this byte unescaped.
 
-    start, _, end = msgspec.json.encode(result, enc_hook=leave_gap).partition(b"\0")
-    return await json_array(items, start, end)
+    start, gap, end = msgspec.json.encode(result, enc_hook=leave_gap).partition(b"\0")
+    return await json_array(items, start, end) if gap else [start]
