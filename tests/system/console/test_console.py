@@ -13,7 +13,7 @@ import waypost
 from tests.support.browser import VIEWS, chromium, demo, faults_of
 from tests.support.nodes import server_in_thread
 from tests.support.process_cluster import ClusterProcesses
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost.model import Instance
 from waypost.testing._registry import TemporaryRegistry
 
@@ -206,11 +206,12 @@ def test_history_pages_back_after_a_late_response(waypost_registry: TemporaryReg
             expect(page.get_by_role("link", name="s-59", exact=True)).to_have_count(1)
             held: list[Route] = []
             newest = re.compile(r"/history\?(?!.*before=)")
-            with page.expect_request(newest) as poll:
-                page.route(newest, lambda route: held.append(route), times=1)  # noqa: PLW0108
+            page.route(newest, lambda route: held.append(route), times=1)  # noqa: PLW0108
+            # Playwright runs the handler only during one of its own calls.
+            poll_until(lambda: page.title() and held, "a poll is held")
             page.get_by_role("button", name="Older").click()
             expect(early).to_have_count(1)
-            with page.expect_request_finished(lambda request: request == poll.value):
+            with page.expect_request_finished(lambda request: request == held[0].request):
                 held[0].continue_()
             with page.expect_request_finished(lambda request: "before=" in request.url):
                 pass
