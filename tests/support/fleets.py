@@ -9,7 +9,7 @@ import pytest
 import waypost
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._client import channel
 from waypost._server.api.native import server as native_server
 from waypost._server.cluster import client_rebalance
@@ -42,7 +42,9 @@ async def fleet(server: LocalServer, token: str) -> AsyncIterator[None]:
     )
 
     async def start(number: int) -> tuple[waypost.Registry, waypost.Watch]:
-        client = await stacks[number].enter_async_context(waypost.connect(address, cache_dir=None))
+        # The clients share an event loop with the nodes, which a busy machine can stall.
+        connecting = waypost.connect(address, cache_dir=None, timeout=TIMEOUT_S)
+        client = await stacks[number].enter_async_context(connecting)
         await client.register("orders", id=f"o-{number}", host="127.1.0.1", port=1, ttl=60)
         watch = await stacks[number].enter_async_context(client.watch("orders"))
         await watch.ready()
