@@ -67,6 +67,12 @@ async def test_hostile_requests_do_not_fail_the_next_user(kind: str, tmp_path: P
         ]
         evil, web = [bearer(await allow(server, name, keys=(name,))) for name in ("evil", "web")]
 
+        async def is_forwarding() -> bool:
+            return (await victim.get("/readyz")).is_success
+
+        # The start of HAProxy blocks the node's event loop, so the first health check can fail.
+        await wait_until(is_forwarding, "the proxy uses the node")
+
         async def write() -> None:
             response = await victim.put("/v1/kv/web", headers=web, content=b"1")
             assert response.status_code == 200, response.text
