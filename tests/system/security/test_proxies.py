@@ -70,7 +70,7 @@ async def test_hostile_requests_do_not_fail_the_next_user(kind: str, tmp_path: P
         async def is_forwarding() -> bool:
             return (await victim.get("/readyz")).is_success
 
-        # The start of HAProxy blocks the node's event loop, so the first health check can fail.
+        # Waiting for HAProxy blocks the node's event loop, so the first health check can fail.
         await wait_until(is_forwarding, "the proxy uses the node")
 
         async def write() -> None:

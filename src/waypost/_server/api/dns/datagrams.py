@@ -44,8 +44,7 @@ _Pending = TypeVar("_Pending")
 Finish = Callable[[bytes, _Pending, Address, Send], None]
 """A callback for a query that cannot be answered at once.
 
-It takes the raw query, what remains to resolve or build, the client's address and a function that
-sends the reply.
+It takes the raw query, the pending work, the client's address and a function that sends the reply.
 """
 
 _IP_PKTINFO: Final = 8

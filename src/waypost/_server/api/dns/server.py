@@ -241,7 +241,7 @@ class DnsServer:
             connection.release()
             self._finish(data, built, connection.peer, connection.send, over_tcp=True)
 
-        # Otherwise, a client that does not read could make the node buffer many large replies.
+        # Answer one such query at a time, so that unread replies cannot pile up in the buffer.
         connection.hold()
         self._large.add(reply, deliver)
 
