@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.waiting import wait_until
 from tests.unit.server.api.nacos.harness import NacosHarness
+from waypost._server.runtime.chunking import CHUNK_BYTES
 
 WEB = {"serviceName": "web", "ip": "127.0.0.1", "port": 80}
 
@@ -22,6 +23,19 @@ async def test_list_echoes_the_requested_clusters(nacos: NacosHarness):
     assert (listed["name"], listed["clusters"]) == ("G@@web", "b,a")
     assert [(each["weight"], each["metadata"]) for each in listed["hosts"]] == [(2.5, {"n": "1"})]
     assert (await nacos.http("GET /v1/ns/service/list", groupName="G"))["doms"] == ["web"]
+
+
+async def test_list_of_several_chunks_has_every_host(nacos: NacosHarness):
+    metadata = json.dumps({"note": "x" * 1000})
+    ports = list(range(1, 3 * CHUNK_BYTES // len(metadata)))
+    for port in ports:
+        await nacos.http("POST /v1/ns/instance", **WEB | {"port": port, "metadata": metadata})
+
+    version_1 = await nacos.http("GET /v1/ns/instance/list", serviceName="web")
+    version_3 = await nacos.http("GET /v3/client/ns/instance/list", serviceName="web")
+
+    for hosts in (version_1["hosts"], version_3["data"]):
+        assert sorted(host["port"] for host in hosts) == ports
 
 
 async def test_beat_renews_and_full_beat_registers(nacos: NacosHarness):
