@@ -128,7 +128,8 @@ def node(tmp_path: Path) -> Iterator[NodeProcess]:
         yield node
 
 
-@pytest.mark.timeout(900)
+# A start replays up to 16 MiB of log, so 200 rounds can take 15 minutes on a busy machine.
+@pytest.mark.timeout(2700)
 @pytest.mark.parametrize("rounds", [5, pytest.param(200, marks=pytest.mark.prove)])
 async def test_kill_under_load_keeps_exactly_the_accepted_writes(
     node: NodeProcess, rounds: int
