@@ -118,13 +118,14 @@ async def test_filter_with_many_patterns_is_rejected(server: LocalServer) -> Non
         *(pytest.param(shape, 20_000, "", marks=pytest.mark.prove) for shape in SHAPES),
     ],
 )
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 async def test_no_operation_stalls_the_loop(shape: str, count: int, only: str) -> None:
     stalls = await stalls_ms(shape, count, only)
 
     assert stalls
-    for name, stall_ms in stalls.items():
-        if stall_ms > STALL_MS_MAX:
-            # On a busy machine, page faults and cache misses can double the CPU time of the same
-            # work. As with timeit, the lower result counts. A new node has cold caches again.
-            assert (await stalls_ms(shape, count, name))[name] <= STALL_MS_MAX, (name, stall_ms)
+    if slow := [name for name, stall_ms in stalls.items() if stall_ms > STALL_MS_MAX]:
+        # On a busy machine, page faults and cache misses can double the CPU time of the same work.
+        # As with timeit, the lower result counts. Operations depend on earlier ones, so the whole
+        # sequence runs again, on a new node with cold caches.
+        again = await stalls_ms(shape, count, only)
+        assert not {op: (stalls[op], again[op]) for op in slow if again[op] > STALL_MS_MAX}
