@@ -494,7 +494,7 @@ class Channel:
         # Wake the waiters first, so that their requests are sent together with the listener's.
         self._notify_waiters()
         self._listener.connected(connection)
-        if connection.is_going_away:  # The request arrived before there was a callback.
+        if connection.is_going_away:  # GOING arrived before the callback was set.
             connection.on_going()
 
     def _warn_of_end(self, left_ms: int) -> None:

@@ -24,7 +24,7 @@ SERVICE: Final = "hello"
 POLICY: Final = "round_robin"
 """The demo's load balancing policy.
 
-Round robin spreads calls evenly, so an uneven distribution indicates a real problem.
+Round robin spreads calls evenly, so uneven shares indicate a real problem, except in slow start.
 """
 LEASE_S: Final = 3
 """The lease duration of the providers.

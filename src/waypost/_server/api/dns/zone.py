@@ -343,7 +343,10 @@ class Zone:
         tag: str,
         limit: int,
     ) -> Steps[list[Record]]:
-        """Return records of the best tier of versions that has a usable instance."""
+        """Return records of the best tier of versions that has a usable instance.
+
+        ``select`` filters each batch of rows, so that the filtering can pause too.
+        """
         groups: dict[str, list[Row]] = {}
         for batch in batches(among):
             for version, rows in by_version(select(batch)).items():
