@@ -27,8 +27,13 @@ EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
 OLD_APPLICATION = ("fastapi==0.110.0", "django==4.2", "pyopenssl==24.0.0")
 """The base install must work beside these, without replacing them or their dependencies."""
 PYTEST = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
+WATCHDOG = ("-o", "faulthandler_timeout=600", "-o", "faulthandler_exit_on_timeout=true")
+"""Ends a test that hangs in native code while it holds the GIL, which pytest-timeout cannot do.
+
+This has happened with grpcio 1.49.1. The limit is well above the tests' own timeouts.
+"""
 TEST_TOOLS = (
-    "pytest<9.2",
+    "pytest>=9,<9.2",
     "pytest-timeout",
     "pytest-xdist",
     "hypothesis",
@@ -172,7 +177,7 @@ def check_floors(python: Path, wheel: Path) -> None:
         options = ("-W", "ignore::DeprecationWarning", "--numprocesses", str(stage.workers))
         ignored = (f"--ignore={path}" for path in NEEDS_FRAMEWORKS)
         selection = ("-m", "not prove", "-k", stage.keywords, *ignored)
-        run(python, *PYTEST, *options, *selection, *stage.tests)
+        run(python, *PYTEST, *WATCHDOG, *options, *selection, *stage.tests)
 
 
 def main(directory: Path) -> None:
