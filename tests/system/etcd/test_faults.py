@@ -50,8 +50,12 @@ async def test_acknowledged_entries_survive_a_crash_of_etcd(
         assert all(isinstance(e, TimedOut) for e in a.recorder.refusals.values())
         assert len(set(live)) == len(live), "an entry was delivered twice"
     async with writer(_settings(server)) as again:
-        assert again.recorder.payloads == live
-        assert {b"%d" % n for n in a.recorder.request_ids} <= set(again.recorder.payloads)
+        stored = again.recorder.payloads
+        assert stored[: len(live)] == live
+        # A write that timed out may still have been applied.
+        assert set(stored[len(live) :]) <= {b"%d" % n for n in a.recorder.refusals}
+        assert len(set(stored)) == len(stored), "an entry was stored twice"
+        assert {b"%d" % n for n in a.recorder.request_ids} <= set(stored)
 
 
 async def test_writes_and_barriers_fail_without_an_etcd_quorum(
