@@ -129,8 +129,9 @@ def node(tmp_path: Path) -> Iterator[NodeProcess]:
 
 
 # A start replays up to 16 MiB of log, so 200 rounds can take 15 minutes on a busy machine.
-@pytest.mark.timeout(2700)
-@pytest.mark.parametrize("rounds", [5, pytest.param(200, marks=pytest.mark.prove)])
+@pytest.mark.parametrize(
+    "rounds", [5, pytest.param(200, marks=[pytest.mark.prove, pytest.mark.timeout(2700)])]
+)
 async def test_kill_under_load_keeps_exactly_the_accepted_writes(
     node: NodeProcess, rounds: int
 ) -> None:
