@@ -28,9 +28,10 @@ OLD_APPLICATION = ("fastapi==0.110.0", "django==4.2", "pyopenssl==24.0.0")
 """The base install must work beside these, without replacing them or their dependencies."""
 PYTEST = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
 WATCHDOG = ("-o", "faulthandler_timeout=600", "-o", "faulthandler_exit_on_timeout=true")
-"""Ends a test that hangs in native code while it holds the GIL, which pytest-timeout cannot do.
+"""Exits the process if a test hangs in native code.
 
-This has happened with grpcio 1.49.1. The limit is well above the tests' own timeouts.
+pytest-timeout cannot end code that holds the GIL, as grpcio 1.49.1 once did. The limit is well
+above the tests' own timeouts.
 """
 TEST_TOOLS = (
     "pytest>=9,<9.2",
