@@ -91,6 +91,10 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
     )
     if state != before:
         _set_state(catalog, command.node, record, states, state)
+        # The Consul API writes an instance and then its checks. Watchers must not see the instance
+        # as passing between the two.
+        if record is not None and record.revision == catalog.revision:
+            catalog.services.merge_change(record)
     if before is not None:
         checks.reported_at(catalog.revision)[_key(command, command.check.id)] = True
     return 0

@@ -75,6 +75,18 @@ def test_instance_is_starting_until_its_new_check_has_a_result(feed: Feed) -> No
     assert feed.record().since_ms == 1_500
 
 
+def test_instance_written_with_its_checks_is_never_published_as_passing() -> None:
+    feed, second = Feed(), Check("disk", kind="manual")
+
+    feed.apply(
+        Register(instance()), Register(instance("i-2")), put(second, "passing"), put(), put()
+    )
+
+    shown = [(c.kind, c.record.instance.id, c.record.health) for c in feed.changes]
+    assert shown == [("up", "i-1", "starting"), ("up", "i-2", "passing")]
+    assert feed.changes[0].record == feed.record()
+
+
 def test_new_output_does_not_change_the_instance(feed: Feed) -> None:
     feed.one(put(status="passing"))
     before = feed.record()

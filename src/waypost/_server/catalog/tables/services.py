@@ -26,6 +26,7 @@ from waypost.model import (
     ServiceName,
     split_lane,
 )
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 
 class ServiceEntry(Mapping[InstanceId, Record]):
@@ -162,6 +163,26 @@ class ServiceTable:
                 (self._drop_orphan if was_orphan else self._add_orphan)(service, instance_id)
         service.rows[instance_id] = row = pack(record)
         self.changes.append((service.name, kind, self.author, row))
+
+    def merge_change(self, before: Record) -> None:
+        """Merge an instance's latest change into the change that stored ``before``.
+
+        Watchers and the history then never see ``before``. Nothing is merged unless the current
+        write made both changes, and the latest change of all is the instance's.
+        """
+        changes, instance = self.changes, before.instance
+        row, latest = pack(before), self.by_name[instance.service].rows[instance.id]
+        if row == latest or changes[-1][3] != latest:
+            return
+        # A write can change any number of instances, so the search needs its own limit.
+        for index in range(len(changes) - 2, -1, -1)[:COMMANDS_PER_WRITE_MAX]:
+            name, kind, author, earlier = changes[index]
+            if author is not self.author:  # Each write has its own Author object.
+                return
+            if earlier == row:
+                changes[index] = name, kind, author, latest
+                changes.pop()
+                return
 
     def remove(self, service: ServiceEntry, last: Record) -> None:
         """Remove an instance.
