@@ -24,9 +24,13 @@ from waypost._protocol.commands import (
     SetHealth,
     Suspect,
     decode_batch,
+    encode_batch,
+    encode_part,
 )
 from waypost._protocol.health_checks import Check, CheckState, NodeEntry, cut_output
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import Catalog
 from waypost.model import HEALTHS
 from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
@@ -85,6 +89,14 @@ def test_instance_written_with_its_checks_is_never_published_as_passing() -> Non
     shown = [(c.kind, c.record.instance.id, c.record.health) for c in feed.changes]
     assert shown == [("up", "i-1", "starting"), ("up", "i-2", "passing")]
     assert feed.changes[0].record == feed.record()
+
+
+def test_check_does_not_amend_the_change_of_another_write() -> None:
+    parts = [encode_part([Register(instance())]), encode_part([put()])]
+
+    applied = apply_entry(Catalog(), 1, decode_batch(encode_batch(1_000, parts)))
+
+    assert [change.kind for change in applied.entry.unpacked()] == ["up", "changed"]
 
 
 def test_new_output_does_not_change_the_instance(feed: Feed) -> None:

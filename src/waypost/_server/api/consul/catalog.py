@@ -242,13 +242,17 @@ async def _register(call: Call, form: RegisterForm) -> None:
         if form.service is None or is_allowed(PutNode(entry)):
             commands.append(PutNode(entry))
     placed = dict[str, tuple[str, str]]()
-    if form.service is not None:
-        commands += _service_commands(call, form, form.service, placed)
+    later = [] if form.service is None else _service_commands(call, form, form.service, placed)
     for each in (*([form.check] if form.check is not None else []), *form.checks):
         # A tool that copies a listed instance must not store the check of a spare.
-        if not each.is_empty and not each.checkid.startswith(f"{SPARE_KEY}:"):
-            commands += await _check_commands(call, form.node, each, placed)
-    await call.write(commands, may_be_gone=True)
+        if each.is_empty or each.checkid.startswith(f"{SPARE_KEY}:"):
+            continue
+        # A node's failing checks precede the service, so that watchers never see it as passing.
+        is_early = not each.serviceid and each.status != "passing"
+        (commands if is_early else later).extend(
+            await _check_commands(call, form.node, each, placed)
+        )
+    await call.write(commands + later, may_be_gone=True)
 
 
 async def deregister(call: Call) -> BufferedResponse:

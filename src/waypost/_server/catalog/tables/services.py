@@ -121,7 +121,7 @@ class ServiceTable:
         self.changed: dict[ServiceName, None] = {}
         """The services affected by ``changes``."""
         self.author = Author()
-        """The author of the write being applied."""
+        """The author of the write being applied. Each write has its own object."""
 
     def overlaid(self) -> "ServiceTable":
         copy = ServiceTable()
@@ -165,23 +165,23 @@ class ServiceTable:
         self.changes.append((service.name, kind, self.author, row))
 
     def merge_change(self, before: Record) -> None:
-        """Merge an instance's latest change into the change that stored ``before``.
+        """Merge the change that has just replaced ``before`` into the change that stored it.
 
-        Watchers and the history then never see ``before``. Nothing is merged unless the current
-        write made both changes, and the latest change of all is the instance's.
+        Watchers and the history then never see ``before``. Nothing is merged if the record is
+        unchanged, or if ``before`` is not among the recent changes of the current write.
         """
         changes, instance = self.changes, before.instance
         row, latest = pack(before), self.by_name[instance.service].rows[instance.id]
-        if row == latest or changes[-1][3] != latest:
+        if row == latest:
             return
-        # A write can change any number of instances, so the search needs its own limit.
+        # A node's check changes any number of instances, so one write can have many changes.
         for index in range(len(changes) - 2, -1, -1)[:COMMANDS_PER_WRITE_MAX]:
             name, kind, author, earlier = changes[index]
-            if author is not self.author:  # Each write has its own Author object.
+            if author is not self.author:
                 return
             if earlier == row:
-                changes[index] = name, kind, author, latest
                 changes.pop()
+                changes[index] = name, kind, author, latest
                 return
 
     def remove(self, service: ServiceEntry, last: Record) -> None:

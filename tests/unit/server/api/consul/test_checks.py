@@ -26,6 +26,22 @@ async def check_with(server: LocalServer, check_id: str, status: str, output: st
     return await wait_until(matching, f"{check_id} is {status} with the output {output!r}")
 
 
+@pytest.mark.parametrize("service_id", ["web", ""], ids=["service", "node"])
+async def test_service_with_a_critical_check_is_never_published_as_passing(
+    server: LocalServer, service_id: str
+) -> None:
+    body = {
+        "Node": "m-1",
+        "Address": "127.0.0.1",
+        "Service": {"Service": "web", "Port": 80},
+        "Check": {"CheckID": "c", "ServiceID": service_id, "Status": "critical"},
+    }
+    await server.request("/v1/catalog/register", method="PUT", json=body)
+
+    changes = server.registry.unfiltered.catalog.since("web", 0)
+    assert [(each.kind, each.record.health) for each in changes] == [("up", "critical")]
+
+
 async def test_unrenewed_ttl_check_becomes_critical(server: LocalServer) -> None:
     body = {"Name": "web", "Port": 80, "Check": {"TTL": "100ms", "Status": "passing"}}
     await server.request(REGISTER, method="PUT", json=body)
