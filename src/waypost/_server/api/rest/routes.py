@@ -442,12 +442,12 @@ OPERATIONS: Final = (
         summary="Register or update an instance",
         access=Access.REGISTER,
         description=(
-            "Registering an existing id replaces its data and renews its lease. If the "
-            "host or port differs, the instance gets a new incarnation, and loses its "
-            "checks and its drain state. A request with an older `incarnation` fails, "
-            "and one with a newer `incarnation` takes over the id. The node tests a new "
-            "address in the background, and reports a failure once in the `warnings` of "
-            "a later registration or renewal."
+            "Registering an existing id replaces its data and renews its lease. If the request "
+            "has no `incarnation` and the host or port differs, the instance gets a new "
+            "incarnation, and loses its checks and its drain state. A request with an older "
+            "`incarnation` fails, and one with a newer `incarnation` takes over the id. The node "
+            "tests a new address in the background, and reports a failure once in the `warnings` "
+            "of a later registration or renewal."
         ),
         body=Registration,
         responses={200: Registered, 201: Registered},
