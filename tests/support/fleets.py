@@ -51,7 +51,8 @@ async def fleet(server: LocalServer, token: str) -> AsyncIterator[None]:
         return client, watch
 
     try:
-        (client, watch), *_ = await asyncio.gather(*map(start, range(CLIENTS)))
+        # The clients start in turn, so that no handshake waits for all the others.
+        (client, watch), *_ = [await start(number) for number in range(CLIENTS)]
         yield
         await client.register("orders", id="last", host="127.1.0.1", port=1)
         async for change in watch:
