@@ -30,8 +30,8 @@ PYTEST = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
 WATCHDOG = ("-o", "faulthandler_timeout=600", "-o", "faulthandler_exit_on_timeout=true")
 """Exits the process if a test hangs in native code.
 
-pytest-timeout cannot end code that holds the GIL, as grpcio 1.49.1 once did. The limit is well
-above the tests' own timeouts.
+pytest-timeout cannot interrupt code that holds the GIL, and grpcio 1.49.1 has hung in such code.
+The limit is well above the tests' own timeouts.
 """
 TEST_TOOLS = (
     "pytest>=9,<9.2",

@@ -247,11 +247,12 @@ async def _register(call: Call, form: RegisterForm) -> None:
         # A tool that copies a listed instance must not store the check of a spare.
         if each.is_empty or each.checkid.startswith(f"{SPARE_KEY}:"):
             continue
-        # A node's failing checks precede the service, so that watchers never see it as passing.
-        is_early = not each.serviceid and each.status != "passing"
-        (commands if is_early else later).extend(
-            await _check_commands(call, form.node, each, placed)
-        )
+        of_check = await _check_commands(call, form.node, each, placed)
+        if each.serviceid or each.status == "passing":
+            later += of_check
+        else:
+            # A node's failing check comes first, so that watchers never see the service as passing.
+            commands += of_check
     await call.write(commands + later, may_be_gone=True)
 
 

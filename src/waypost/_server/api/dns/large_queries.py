@@ -19,7 +19,7 @@ log = logging.getLogger("waypost.api.dns")
 ANSWERS_MAX: Final = 64
 """The maximum number of answers in the queue. With a longer queue, resolvers would time out."""
 BYTES_MAX: Final = 8 << 20
-"""The memory limit for waiting queries. It covers the queries that arrive during one lookup."""
+"""The memory limit for waiting queries. It is enough for those that arrive during a lookup."""
 _QUERY_BYTES: Final = 1_024
 """The approximate memory that a waiting query uses in addition to its message."""
 

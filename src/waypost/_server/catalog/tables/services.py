@@ -174,7 +174,7 @@ class ServiceTable:
         row, latest = pack(before), self.by_name[instance.service].rows[instance.id]
         if row == latest:
             return
-        # A node's check changes any number of instances, so one write can have many changes.
+        # Limit the search, because a node's check can change any number of instances in one write.
         for index in range(len(changes) - 2, -1, -1)[:COMMANDS_PER_WRITE_MAX]:
             name, kind, author, earlier = changes[index]
             if author is not self.author:
