@@ -104,11 +104,11 @@ images: $(STAMP)  ## Update the diagrams and screenshots of the docs (needs Grap
 test: $(VENV)/.tests  ## Run the unit tests, which need only Python (a few minutes)
 	$(PYTEST) $(LIGHT) tests/unit -m "not prove"
 
+# Many of these tests start several servers. With more workers, two cores make them time out.
+test-system test-interop: WORKERS = 4
 test-system: $(STAMP)  ## Test real nodes and clusters, with one third-party client per API
 	$(PYTEST) $(LIGHT) tests/system -m "not prove"
 
-# Servers written in Java or Go need more CPU time to start than Waypost does.
-test-interop: WORKERS = 4
 test-interop: $(STAMP) docs  ## Test with all other third-party programs
 	$(PYTEST) tests/interop -m "not prove"
 

@@ -90,7 +90,6 @@ def test_unusable_connection_string_does_not_close_the_pipe(cli: Cli, tmp_path: 
     assert result.json["lines"]["counted"] == result.json["unsent"] == 300
 
 
-@pytest.mark.timeout(300)
 def test_reports_resume_after_an_expired_login(tmp_path: Path) -> None:
     key, issuer = ec.generate_private_key(ec.SECP256R1()), "https://issuer.invalid"
     public = jwt.algorithms.ECAlgorithm.to_jwk(key.public_key(), as_dict=True)

@@ -72,7 +72,6 @@ def test_python_reference_has_no_traces_of_the_source() -> None:
         assert re.findall(r"\w+::|\w+ = [A-Z]+_[A-Z_]+", text) == [], page
 
 
-@pytest.mark.timeout(300)  # About 60 pages, beside other tests.
 def test_pages_load_completely_and_only_from_the_site(url: str) -> None:
     requests: list[str] = []
     with chromium() as browser:  # It fails the test if a file is missing.

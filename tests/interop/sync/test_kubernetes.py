@@ -10,7 +10,6 @@ import pytest
 from tests.interop.sync.servers import Kubernetes, Provider, Waypost, run_sync, sync_of
 from tests.support.waiting import poll_until
 
-pytestmark = pytest.mark.timeout(300)
 CORE = "/api/v1/namespaces/default"
 MERGE = {"Content-Type": "application/merge-patch+json"}
 

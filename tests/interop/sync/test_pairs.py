@@ -110,7 +110,6 @@ def test_registries_converge_after_changes_and_crashes(pair: str, tmp_path: Path
         assert not [write for write in writes if int(write[1]) in providers.steady]
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "kind", ["Consul", "Etcd", "Eureka", "Kubernetes", "Nacos", "NacosApi", "Spring", "Dubbo"]
 )

@@ -25,7 +25,6 @@ CLIENTS: dict[str, Make] = KINDS | {
     kind: lambda directory, nodes, name, make=make: make(directory, nodes, f"xds:///{name}")  # type: ignore[misc]
     for kind, make in GRPC_CLIENTS.items()
 }
-pytestmark = pytest.mark.timeout(300)
 MARK = "waypost-lane=fix-4"
 LONGEST = "k" * 63
 """Envoy 1.40 rejects all routes if one pattern exceeds ``re2.max_program_size.error_level``."""

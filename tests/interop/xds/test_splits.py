@@ -17,7 +17,7 @@ KINDS: dict[str, Make] = {
     **ALL,
     "envoy-sotw": lambda directory, nodes, name: Envoy(directory, nodes, name, "GRPC"),
 }
-pytestmark = [pytest.mark.parametrize("kind", KINDS), pytest.mark.timeout(300)]
+pytestmark = pytest.mark.parametrize("kind", KINDS)
 
 
 @pytest.fixture

@@ -22,10 +22,7 @@ from waypost._cli.demo.screen import DemoScreen
 DEMO_TIMEOUT_S = 4 * TIMEOUT_S
 """A demo has a dozen steps, most of which start a process."""
 
-pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
-    pytest.mark.timeout(300),
-]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 
 @pytest.fixture

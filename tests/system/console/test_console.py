@@ -6,7 +6,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import httpx2
-import pytest
 from playwright.sync_api import Page, Route, expect
 
 import waypost
@@ -23,8 +22,6 @@ EDGES_BEHIND_BOXES = """() => {
         boxes.some((box) => box.isPointInFill(edge.getPointAtLength(at + 2))));
     return [...document.querySelectorAll(".graph .edge")].filter(isBehindBox).length;
 }"""
-
-pytestmark = pytest.mark.timeout(300)  # One test visits many pages.
 
 
 def test_views_fit_all_screens_and_explain_an_election() -> None:

@@ -22,8 +22,6 @@ from waypost._cli.ui import PageServer, RegistryHttp
 INSTANCE = "#/instance?service=orders&id=orders-1"
 CONSOLE = {"X-Waypost-Console": "1"}
 
-pytestmark = pytest.mark.timeout(300)  # One test visits many pages.
-
 
 class Secured:
     """A secured cluster with one instance, and the HTTPS URL of each node."""

@@ -5,7 +5,6 @@ import re
 from contextlib import AsyncExitStack
 from functools import partial
 
-import pytest
 from playwright.sync_api import Page, Route, expect
 
 import waypost
@@ -25,8 +24,6 @@ SERVICES = {
     "orders": Service(1, 1),
     "broken": Service(1, 1, error_rate=0.5),
 }
-
-pytestmark = pytest.mark.timeout(300)  # One test visits many pages.
 
 
 def act(page: Page, name: str, fields: dict[str, str] | None = None) -> None:

@@ -46,7 +46,6 @@ def calls(
 
 
 @pytest.mark.prove
-@pytest.mark.timeout(300)  # without a cache, each checker reads all libraries of the integrations
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
 def test_type_checker_rejects_only_the_misspelled_calls(checker: str, tmp_path: Path) -> None:
     lines, expected = HEADER.splitlines(), []

@@ -37,7 +37,6 @@ from waypost._server.transport.fd_limits import raise_files_max
 MACOS = Path(__file__).with_name("macos")
 SYSTEM = "imitated-macos" if sys.platform == "linux" else sys.platform
 PERMANENT = ("--host", "127.0.0.1", "--port", "9", "--ttl", "0")
-pytestmark = pytest.mark.timeout(300)
 only_on_windows = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
 
 

@@ -56,7 +56,6 @@ def test_procedures_work_on_secured_cluster(scenario: str, tmp_path: Path) -> No
         pytest.fail(FAILED + result.out.partition(FAILED)[2], pytrace=False)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", TRIALS)
 def test_guide_works_on_one_machine(page: str, tmp_path: Path) -> None:
     result = run_in_namespace("tests.system.procedures.one_machine", page, tmp_path)

@@ -14,10 +14,7 @@ from tests.system.processes.steady_load import check_history
 ENGINES = ["raft", pytest.param("paxos", marks=pytest.mark.prove)]
 """The engines differ only in the core, which the simulator tests with every fault."""
 
-pytestmark = [
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(sys.platform != "linux", reason="needs network namespaces"),
-]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs network namespaces")
 
 
 def check(report: Report) -> None:

@@ -112,9 +112,9 @@ async def test_filter_with_many_patterns_is_rejected(server: LocalServer) -> Non
 @pytest.mark.parametrize(
     ("shape", "count", "only"),
     [
-        pytest.param("one-service", 5_000, "xDS", marks=pytest.mark.timeout(300)),
-        pytest.param("one-service", 5_000, "/ten", marks=pytest.mark.timeout(300)),
-        pytest.param("even", 1_000, "pipelined", marks=pytest.mark.timeout(300)),
+        ("one-service", 5_000, "xDS"),
+        ("one-service", 5_000, "/ten"),
+        ("even", 1_000, "pipelined"),
         *(
             pytest.param(shape, 20_000, "", marks=[pytest.mark.prove, pytest.mark.timeout(900)])
             for shape in SHAPES
