@@ -128,6 +128,7 @@ class GuideMachines(Machines):
 
     def problems(self, machine: str) -> set[str]:
         status = self.run(machine, "waypost status", code=None).json
+        assert status["node"] == machine, status
         return {each["kind"] for each in status["problems"]}
 
     def wait_for_health(self, names: str = "abc") -> None:

@@ -16,7 +16,7 @@ import threading
 from pathlib import Path
 
 from tests.support.namespaces import Machines
-from tests.support.processes import Process
+from tests.support.processes import FREE_API_PORTS, Process
 from tests.support.waiting import poll_until
 
 SERVICE = "confidential-orders"
@@ -203,6 +203,18 @@ def side_by_side(m: TappedMachines) -> None:
         m.launch(name, "serve", "--name", name, "--data-dir", str(m.directory / name)).read_json()
     for name in "ab":
         assert m.output_on(name, "allow", SERVICE).startswith("WAYPOST=")
+
+
+def after_a_move(m: TappedMachines) -> None:
+    """A node on machine a is killed, and restarts on another port and then on another machine."""
+    with m.serve("a") as node:
+        node.read_json()
+    m.launch("a", "serve", "--name", "other", "--data-dir", str(m.directory / "other")).read_json()
+    other_ports = "--port", "0", "--https-port", "0", *FREE_API_PORTS
+    for machine, options in (("a", other_ports), ("b", ("--host", m.hosts["b"]))):
+        with m.launch(machine, *m.arguments("a"), *options) as node:
+            node.read_json()
+            assert json.loads(m.output_on("a", "status"))["node"] == "other"
 
 
 if __name__ == "__main__":

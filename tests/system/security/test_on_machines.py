@@ -2,11 +2,7 @@
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.namespaces import run_in_namespace
-
-pytestmark = pytest.mark.timeout(300)
 
 
 def run_scenario(scenario: str, directory: Path) -> None:
@@ -34,3 +30,7 @@ def test_command_finds_the_node_of_its_own_network(
     tmp_path: Path,
 ) -> None:
     run_scenario("side_by_side", tmp_path)
+
+
+def test_command_ignores_a_node_that_has_moved_away(tmp_path: Path) -> None:
+    run_scenario("after_a_move", tmp_path)

@@ -5,7 +5,9 @@ process, so no token is needed. The socket serves HTTP, and the CLI can also use
 connection string for the native port.
 
 A node on the default port creates a symlink to its data directory in a per-user directory, so that
-CLI commands can find the socket without configuration.
+CLI commands can find the socket without configuration. The symlink outlives a killed node, and the
+next node in that directory may have another port or network namespace. A command therefore names
+the symlink that it has followed, and a node responds only if that symlink is its own.
 """
 
 import contextlib
@@ -23,6 +25,7 @@ HAS_OPERATOR_SOCKET: Final = hasattr(socket, "AF_UNIX") and hasattr(os, "geteuid
 """False on Windows, where admin commands need ``--secret-file`` instead."""
 SOCKET_FILE: Final = "waypost.sock"
 CONNECTION_STRING_REQUEST: Final = b"LINE\n"
+"""The start of a request for a connection string. The name of a symlink may follow."""
 _USUAL_DATA_DIRS: Final = (Path("/var/lib/waypost/data"), Path("/var/lib/waypost"))
 """Where root finds the node of another user. The files in deploy/ use the first directory."""
 _UNMAPPED_UID: Final = 65_534
@@ -75,14 +78,16 @@ def operator_connection_string(data_dir: Path) -> str:
     """Request an operator connection string from the node that uses a data directory.
 
     Raises:
-        OSError: The node is not running, or this user may not use its socket.
+        OSError: The node is not running, this user may not use its socket, or ``data_dir`` is
+            the symlink of an earlier node.
     """
     if not HAS_OPERATOR_SOCKET:
         raise OSError("This system does not support Unix sockets.")
     with socket.socket(socket.AF_UNIX) as sock, _short_name(data_dir / SOCKET_FILE) as name:
         sock.settimeout(_TIMEOUT_S)
         sock.connect(name)
-        sock.sendall(CONNECTION_STRING_REQUEST)
+        link_name = data_dir.name if data_dir.parent == _links() else ""
+        sock.sendall(CONNECTION_STRING_REQUEST + os.fsencode(link_name))
         if connection_string := sock.recv(4096):
             return connection_string.decode()
     raise PermissionError("Only root and the user that runs the node may use its socket.")

@@ -6,6 +6,7 @@ how the socket is created and how its users are identified.
 
 import asyncio
 import contextlib
+import os
 from pathlib import Path
 from typing import Final, cast
 
@@ -36,7 +37,9 @@ class OperatorServer:
         host, self._port = split_host_port(native_address)
         self._host = _ANY.get(host, host)
         self._server: asyncio.Server | None = None
-        self._files: list[Path | None] = []
+        self._files: list[Path] = []
+        self.link_name = ""
+        """The name of the symlink that this node has created, or "" if it has none."""
 
     async def start(self, data_dir: str, *, is_default: bool) -> None:
         """Start listening on the operator socket in ``data_dir``.
@@ -48,8 +51,9 @@ class OperatorServer:
         self._server = await asyncio.get_running_loop().create_unix_server(
             lambda: _FirstBytes(self), sock=bind_socket(data_dir)
         )
-        if is_default:
-            self._files.append(link_socket(data_dir, self._host))
+        if is_default and (link := link_socket(data_dir, self._host)):
+            self._files.append(link)
+            self.link_name = link.name
 
     def connection_string(self, uid: int) -> str:
         """Return a connection string with an operator token for the given user id."""
@@ -61,7 +65,7 @@ class OperatorServer:
     def stop(self) -> None:
         if self._server is not None:
             self._server.close()
-        for path in filter(None, self._files):
+        for path in self._files:
             with contextlib.suppress(OSError):  # The file system may be read-only.
                 path.unlink()
 
@@ -82,8 +86,9 @@ class _FirstBytes(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         server, transport = self._server, self._transport
         uid = operator_at(transport.get_extra_info("socket"))
-        if uid is not None and data == CONNECTION_STRING_REQUEST:
-            transport.write(server.connection_string(uid).encode())
+        if uid is not None and data.startswith(CONNECTION_STRING_REQUEST):
+            if os.fsdecode(data.removeprefix(CONNECTION_STRING_REQUEST)) in ("", server.link_name):
+                transport.write(server.connection_string(uid).encode())
             transport.close()
         elif uid is not None and server.http is not None:
             operator = OperatorPrincipal(server.node.writes, protocol=SOCKET, uid=uid)
