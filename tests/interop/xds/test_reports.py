@@ -6,7 +6,7 @@ import socket
 import time
 import urllib.request
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -224,15 +224,12 @@ def test_every_client_reports_again_after_each_node_has_restarted(cluster: Secur
     poll_until(is_measured, lambda: [each.log() for each in callers.values()])
 
 
-def cpu_of_nodes(cluster: SecuredCluster) -> float:
-    return sum(cpu_s(node.process.pid) for node in cluster.nodes.values())
-
-
-def idle_share(cluster: SecuredCluster) -> float:
-    """Return the share of a core that the nodes use together without any reports."""
-    before_s = cpu_of_nodes(cluster)
-    time.sleep(5)
-    return (cpu_of_nodes(cluster) - before_s) / 5
+def cpu_during(cluster: SecuredCluster, action: Callable[[], object]) -> dict[str, float]:
+    """Return the CPU seconds that each node uses while a function runs."""
+    pids = {name: node.process.pid for name, node in cluster.nodes.items()}
+    before_s = {name: cpu_s(pid) for name, pid in pids.items()}
+    action()
+    return {name: cpu_s(pid) - before_s[name] for name, pid in pids.items()}
 
 
 def quick_provider(port: int) -> dict[str, Any]:
@@ -254,38 +251,67 @@ def quick_provider(port: int) -> dict[str, Any]:
     }
 
 
-def test_logs_of_2000_requests_per_second_cost_a_tenth_of_a_core(cluster: SecuredCluster) -> None:
-    rate, seconds, ports = 2_000, 15, free_ports(5)
+@pytest.fixture
+def quick_envoy(cluster: SecuredCluster) -> SecuredDocumentedEnvoy:
+    """Provide an Envoy that is also the five instances of ``orders``."""
+    ports = free_ports(5)
     for port in ports:
         cluster.register("orders", f"i-{port}", port, "--version", "1")
     envoy = start_envoy(cluster, *map(quick_provider, ports))
     poll_until(lambda: envoy.call(1) == {"quick": 1}, envoy.log)
-    request = b"GET /orders/12345?view=full HTTP/1.1\r\nHost: shop\r\nUser-Agent: %s\r\n\r\n"
-    host, _, envoy_port = envoy.address.partition(":")
-    idle = idle_share(cluster)
+    return envoy
 
-    began_s, before_s = time.monotonic(), cpu_of_nodes(cluster)
-    with socket.create_connection((host, int(envoy_port)), timeout=30) as connection:
+
+def send_requests(envoy: SecuredDocumentedEnvoy, *, rate: int, seconds: int) -> None:
+    """Send ``rate * seconds`` requests, which may take longer on a busy machine."""
+    request = b"GET /orders/12345?view=full HTTP/1.1\r\nHost: shop\r\nUser-Agent: %s\r\n\r\n"
+    host, _, port = envoy.address.partition(":")
+    began_s = time.monotonic()
+    with socket.create_connection((host, int(port)), timeout=30) as connection:
         for batch in range(rate * seconds // 50):
             time.sleep(max(0, began_s + batch * 50 / rate - time.monotonic()))
             connection.sendall(request % (b"x" * 110) * 50)
             received = b""
             while received.count(b"quick") < 50:
                 received += connection.recv(1 << 16) or pytest.fail(envoy.log())
-    elapsed_s = time.monotonic() - began_s
-    # The cost is per request, because a busy machine may not reach the rate.
-    share = (cpu_of_nodes(cluster) - before_s - idle * elapsed_s) / seconds
 
-    print(f"{share:.1%} of a core, after {idle:.1%} when idle; {elapsed_s:.1f} s")
-    assert share <= 0.1
 
-    def has_counted_all() -> bool:
-        traffic = traffic_of(cluster)
-        assert not traffic["is_partial"]
-        counted = sum(filter(None, traffic["series"]["rate"])) * traffic["step_ms"] / 1000
-        return bool(counted == pytest.approx(rate * seconds, rel=0.02))
+def test_logs_cost_a_node_a_fraction_of_what_envoy_spends(
+    cluster: SecuredCluster, quick_envoy: SecuredDocumentedEnvoy
+) -> None:
+    """The ratio is about 0.11. Unlike a share of a core, it holds on a slow or busy machine."""
+    idle_s = cpu_during(cluster, lambda: time.sleep(5))
+    before_s = cpu_s(quick_envoy.process.pid)
 
-    poll_until(has_counted_all, lambda: traffic_of(cluster)["current"])
+    used_s = cpu_during(cluster, lambda: send_requests(quick_envoy, rate=2_000, seconds=15))
+
+    envoy_s = cpu_s(quick_envoy.process.pid) - before_s
+    # Only one node reads the logs. The others show how much it would have used without them.
+    *others, reader = sorted(used_s, key=lambda name: used_s[name] / idle_s[name])
+    scale = sum(map(used_s.__getitem__, others)) / sum(map(idle_s.__getitem__, others))
+    logs_s = used_s[reader] - scale * idle_s[reader]
+    print(f"The logs of 30,000 requests took {logs_s:.2f} s, and Envoy took {envoy_s:.2f} s.")
+    # A slow node skips the logs that exceed its budget, so compare the cost of one request.
+    poll_until(lambda: logs_s * 30_000 <= 0.2 * envoy_s * counted_calls(cluster))
+    poll_until(lambda: traffic_of(cluster)["is_partial"] or has_counted(cluster, 30_000))
+
+
+def test_logs_within_the_budget_are_counted_completely(
+    cluster: SecuredCluster, quick_envoy: SecuredDocumentedEnvoy
+) -> None:
+    send_requests(quick_envoy, rate=500, seconds=10)
+
+    poll_until(lambda: has_counted(cluster, 5_000), lambda: traffic_of(cluster)["current"])
+    assert not traffic_of(cluster)["is_partial"]
+
+
+def counted_calls(cluster: SecuredCluster) -> float:
+    traffic = traffic_of(cluster)
+    return float(sum(filter(None, traffic["series"]["rate"])) * traffic["step_ms"] / 1000)
+
+
+def has_counted(cluster: SecuredCluster, calls: int) -> bool:
+    return counted_calls(cluster) == pytest.approx(calls, rel=0.02)
 
 
 @pytest.mark.parametrize("method", [reports.ACCESS_LOGS, reports.LOAD_REPORTS], ids=["ALS", "LRS"])
