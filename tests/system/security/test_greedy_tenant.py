@@ -259,22 +259,26 @@ class Attacker(Tenant):
         await self._hold(self.entrance.consul, f"/v1/{self._query}")
 
     async def _hold(self, address: str, target: str) -> None:
-        """Send requests that do not end, and wait until one of them is refused."""
-        statuses: set[int] = set()
+        """Send requests that do not end, and wait until one of them is refused.
+
+        Only the test's timeout limits the wait, because the tenant's own health checks can delay
+        its requests for a minute.
+        """
+        statuses = asyncio.Queue[int]()
 
         async def hold(token: str) -> None:
             headers = {"authorization": f"Bearer {token}"}
             with contextlib.suppress(aiohttp.ClientConnectionError):
                 async with self.http.get(f"http://{address}{target}", headers=headers) as response:
                     await response.read()
-                    statuses.add(response.status)
+                    statuses.put_nowait(response.status)
 
         for number in range(HELD):
             self.held.push_async_callback(
                 cancel, asyncio.create_task(hold(self.tokens[number % SUBJECTS]))
             )
             await asyncio.sleep(0)
-        assert await wait_until(lambda: statuses) <= {429, 503}
+        assert await statuses.get() in (429, 503)
 
 
 async def cancel(task: asyncio.Task[None]) -> None:
