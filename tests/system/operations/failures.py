@@ -200,7 +200,9 @@ def kill_member(lab: Lab) -> Iterator[NodeProcess]:
     poll_until(
         lambda: f"WARNING waypost.server: Resolved MemberDown: {member}." in witness.log.read_text()
     )
-    assert witness.log.read_text().count(f"cannot reach node {member}") == 1
+    # The witness also logs the leader's report if that arrives before it notices the loss itself.
+    own_report = f"Node {witness.name} at {witness.address} cannot reach node {member}"
+    assert witness.log.read_text().count(own_report) == 1
 
 
 @causes("MemberBehind", "error")
