@@ -302,6 +302,9 @@ def survives_registry_outage(*, restarts: bool) -> Callable[[Run], None]:
 
 
 _FAILS_FOR_BILLING = CANARY._replace(fails_for="billing")
+_LOSES_A_ROUTE = CANARY._replace(not_found=0.02)
+_DEFAULT_HOLD = "--steps", "10,50,100"
+"""The plan for mild faults, which the simulation also misses in some runs with a hold of 15 s."""
 SCENARIOS = {
     "failing": Scenario(
         rolls_back("fails more often", last_step=0),
@@ -309,11 +312,8 @@ SCENARIOS = {
         plan=(),
     ),
     "slow": Scenario(rolls_back("is slower", last_step=0), CANARY._replace(slower=5), plan=()),
-    # The simulation also misses a tail of 3% in some runs if each step lasts only 15 s.
-    "slow-tail": Scenario(
-        rolls_back("is slower"), CANARY._replace(tail=0.03), plan=("--steps", "10,50,100")
-    ),
-    "lost-route": Scenario(rolls_back("lost a route"), CANARY._replace(not_found=0.02)),
+    "slow-tail": Scenario(rolls_back("is slower"), CANARY._replace(tail=0.03), plan=_DEFAULT_HOLD),
+    "lost-route": Scenario(rolls_back("lost a route"), _LOSES_A_ROUTE, plan=_DEFAULT_HOLD),
     "crash-loop": Scenario(
         rolls_back("restarted|status was (connect|reset)"), CANARY._replace(crashes_after_s=HOLD_S)
     ),
@@ -342,7 +342,7 @@ SCENARIOS = {
     "shared-outage": Scenario(completes_despite_shared_outages),
     "leader-killed": Scenario(after_leader_loss(completes)),
     "leader-killed-lost-route": Scenario(
-        after_leader_loss(rolls_back("lost a route")), CANARY._replace(not_found=0.02)
+        after_leader_loss(rolls_back("lost a route")), _LOSES_A_ROUTE, plan=_DEFAULT_HOLD
     ),
     "registry-stopped": Scenario(survives_registry_outage(restarts=True)),
     "registry-unreachable": Scenario(survives_registry_outage(restarts=False)),
