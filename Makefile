@@ -107,7 +107,13 @@ test: $(VENV)/.tests  ## Run the unit tests, which need only Python (a few minut
 # Many of these tests start several servers. With more workers, two cores make them time out.
 test-system test-interop: WORKERS = 4
 test-system: $(STAMP)  ## Test real nodes and clusters, with one third-party client per API
+ifdef ONLY
 	$(PYTEST) $(LIGHT) tests/system -m "not prove"
+else
+	$(PYTEST) $(LIGHT) tests/system -m "not prove" --ignore tests/system/deployment
+# The whole deployment needs both cores, or its consumers time out without any fault.
+	$(PYTEST) $(LIGHT) tests/system/deployment --numprocesses 1
+endif
 
 test-interop: $(STAMP) docs  ## Test with all other third-party programs
 	$(PYTEST) tests/interop -m "not prove"
