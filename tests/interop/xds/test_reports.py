@@ -334,14 +334,19 @@ def test_flood_is_bounded_and_delays_no_heartbeat(cluster: SecuredCluster, metho
         with contextlib.suppress(grpc.RpcError):
             list(stream(iter(lambda: message, None), metadata=metadata, timeout=seconds))
 
-    (registered,) = registry.resolve("orders").records
-    before_s = cpu_s(node.process.pid)
-    with ThreadPoolExecutor(16) as pool:
-        list(pool.map(flood, messages * 8))
-    share = (cpu_s(node.process.pid) - before_s) / seconds
+    def flood_and_check_partial() -> bool:
+        before_s = cpu_s(node.process.pid)
+        with ThreadPoolExecutor(16) as pool:
+            list(pool.map(flood, messages * 8))
+        shares.append((cpu_s(node.process.pid) - before_s) / seconds)
+        return bool(traffic_of(cluster)["is_partial"])
 
-    print(f"{share:.1%} of a core")
-    assert share < 0.4
+    (registered,) = registry.resolve("orders").records
+    shares: list[float] = []
+    # The figures appear only after their slot has closed. The flood continues meanwhile, because a
+    # node on a busy machine may get too little CPU time to reach its budget at first.
+    poll_until(flood_and_check_partial, lambda: f"The node used these shares of a core: {shares}")
+
+    assert max(shares) < 0.4
     # A late heartbeat would have made the instance suspect, and changed its revision.
     assert registry.resolve("orders", consistency="linearizable").records == (registered,)
-    poll_until(lambda: traffic_of(cluster)["is_partial"])
