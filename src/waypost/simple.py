@@ -168,15 +168,21 @@ class ServiceRegistry:
                 )
             self._embedded = _start_embedded()
             self.address = self._embedded.server.native_address
-            atexit.register(self.close)
-        # Don't cache an embedded registry's data on disk, because the registry exits with this
-        # process.
-        self._client = connect(
-            self.address or None, timeout=timeout, cache_dir=None if embedded else "auto"
-        ).blocking()
+        try:
+            # Don't cache an embedded registry's data on disk, because the registry exits with this
+            # process.
+            self._client = connect(
+                self.address or None, timeout=timeout, cache_dir=None if embedded else "auto"
+            ).blocking()
+        except BaseException:
+            if self._embedded is not None:
+                self._embedded.stop()
+            raise
         self._views: dict[tuple[str, PolicyName | PolicyFunction], BlockingService] = {}
         self._registered: dict[tuple[str, str], BlockingRegistration] = {}
         self._lock = threading.Lock()
+        if embedded:
+            atexit.register(self.close)
 
     def register(
         self,

@@ -356,6 +356,19 @@ def test_process_exit_deregisters_without_output(registry: ServiceRegistry) -> N
     assert registry.get_services("s14") == []
 
 
+def test_invalid_timeout_leaves_no_embedded_registry_running() -> None:
+    def registries() -> set[threading.Thread]:
+        return {each for each in threading.enumerate() if each.name == "waypost-registry"}
+
+    before = registries()
+    with ServiceRegistry(embedded=True):
+        assert registries() - before
+    with pytest.raises(Invalid, match="timeout"):
+        ServiceRegistry(embedded=True, timeout=0)
+
+    assert registries() <= before
+
+
 def test_consumer_can_be_bound_to_one_service(
     registry: ServiceRegistry, app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
