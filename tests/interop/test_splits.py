@@ -13,6 +13,7 @@ from tests.support.ports import free_ports
 from tests.support.waiting import poll_until
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
+from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Instance
 
 HOSTS = {"127.0.0.2": "1", "127.0.0.3": "2", "127.0.0.4": "2", "127.0.0.5": "3"}
@@ -24,7 +25,7 @@ class Node:
 
     def __init__(self) -> None:
         config = ServerConfig(native_port=0, http_port=0, dns_port=0)
-        self.thread = ServerThread(config).start()
+        self.thread = ServerThread(config, loop_factory=new_event_loop).start()
         self.addresses = self.thread.server.addresses
         self.places = list(zip(HOSTS, free_ports(len(HOSTS)), strict=True))
         self.versions = {port: HOSTS[host] for host, port in self.places}

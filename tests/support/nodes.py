@@ -21,6 +21,7 @@ from waypost._protocol.host_port import split_host_port
 from waypost._server.app import Server, ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
+from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Health, Instance
 
 
@@ -111,7 +112,7 @@ async def running_server(
 @contextmanager
 def server_in_thread(node: NodeConfig | None = None, **options: Any) -> Iterator[ServerThread]:
     """Run a server on a thread with its own event loop."""
-    thread = ServerThread(server_config(node, **options)).start()
+    thread = ServerThread(server_config(node, **options), loop_factory=new_event_loop).start()
     try:
         yield thread
     finally:

@@ -75,7 +75,7 @@ from waypost._server.registry.metrics import metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
-from waypost._server.runtime.event_loop import new_event_loop
+from waypost._server.runtime.event_loop import new_standard_loop
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
@@ -470,12 +470,21 @@ def _certificate_names(config: ServerConfig) -> set[str]:
 
 
 class ServerThread:
-    """A ``Server`` that runs on a separate thread with its own event loop."""
+    """A ``Server`` that runs on a separate thread with its own event loop.
+
+    The default is a standard loop, because uvloop can crash the process if it still runs at exit
+    (CPython gh-124619). A caller that chooses uvloop must call ``stop``.
+    """
 
     def __init__(
-        self, config: ServerConfig, *, clock: Callable[[], int] = time.monotonic_ns
+        self,
+        config: ServerConfig,
+        *,
+        clock: Callable[[], int] = time.monotonic_ns,
+        loop_factory: Callable[[], asyncio.AbstractEventLoop] = new_standard_loop,
     ) -> None:
         self.server = Server(config, clock=clock)
+        self._loop_factory = loop_factory
         self._started = threading.Event()
         self._failure: BaseException | None = None
         self._loop: asyncio.AbstractEventLoop
@@ -502,7 +511,7 @@ class ServerThread:
 
     def _run(self) -> None:
         try:
-            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            with asyncio.Runner(loop_factory=self._loop_factory) as runner:
                 runner.run(self._serve())
         except BaseException as error:  # noqa: BLE001 - re-raised by start()
             self._failure = error

@@ -17,6 +17,7 @@ from tests.support.ports import free_ports
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
+from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Health, Instance
 
 HOSTS = {instance_id: f"127.0.0.{at}" for at, instance_id in enumerate(INSTANCE_IDS, 2)}
@@ -30,7 +31,8 @@ class Registry:
         self._thread = ServerThread(
             ServerConfig(
                 native_port=0, http_port=None, dns_port=dns_port, dns=settings or DnsSettings()
-            )
+            ),
+            loop_factory=new_event_loop,
         )
 
     def __enter__(self) -> Self:

@@ -71,7 +71,8 @@ async def call_async(balancer):
 
 registry = waypost.ServiceRegistry(embedded=True)
 hooked = waypost.asgi.registered(app, "orders", registry=registry.address)
-in_thread(uvicorn.run, hooked, port=0, log_level="error")
+# Avoid uvloop, which can crash the process if it still runs at exit (CPython gh-124619).
+in_thread(uvicorn.run, hooked, port=0, loop="asyncio", log_level="error")
 methods = {"Echo": grpc.unary_unary_rpc_method_handler(lambda request, _: request)}
 server = grpc.server(ThreadPoolExecutor(1), [grpc.method_handlers_generic_handler("t.T", methods)])
 port = server.add_insecure_port("127.0.0.1:0")
@@ -94,9 +95,11 @@ server.stop(0)
 from waypost._protocol.exact_version import exact_version
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
+from waypost._server.runtime.event_loop import new_event_loop
 
-node = ServerThread(ServerConfig(native_port=0, http_port=0)).start()
+node = ServerThread(ServerConfig(native_port=0, http_port=0), loop_factory=new_event_loop).start()
 print(httpx.get(f"http://{node.server.http_address}/console/main.js").status_code, exact_version())
+node.stop()
 
 from waypost._cli.main import main
 

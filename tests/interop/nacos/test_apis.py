@@ -18,13 +18,17 @@ from tests.support.clients.secured_registry import Secured, registry  # noqa: F4
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
+from waypost._server.runtime.event_loop import new_event_loop
 
 pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
 
 
 @pytest.fixture
 def node():
-    thread = ServerThread(ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0))
+    thread = ServerThread(
+        ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0),
+        loop_factory=new_event_loop,
+    )
     yield thread.start().server
     thread.stop()
 

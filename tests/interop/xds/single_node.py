@@ -15,6 +15,7 @@ from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import InstanceCounts
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
+from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Health, Instance
 
 Make = Callable[[Path, list[str], str], Caller]
@@ -33,7 +34,8 @@ class Node:
 
     def __init__(self) -> None:
         self._thread = ServerThread(
-            ServerConfig(native_port=0, http_port=None, dns_port=None, xds_port=0)
+            ServerConfig(native_port=0, http_port=None, dns_port=None, xds_port=0),
+            loop_factory=new_event_loop,
         ).start()
         self.xds = [self._thread.server.addresses["xds"]]
         self.providers = {name: Provider(name) for name in "abc"}

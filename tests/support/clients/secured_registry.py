@@ -10,6 +10,7 @@ from tests.support.processes import Cli
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
+from waypost._server.runtime.event_loop import new_event_loop
 
 
 class Secured:
@@ -24,7 +25,8 @@ class Secured:
                 node=NodeConfig(data_dir=self._data, must_be_secured=True),
                 client_ca=self.users.path("ca.crt"),
                 **{f"{name}_port": 0 for name in ports},
-            )
+            ),
+            loop_factory=new_event_loop,
         ).start()
         self.node = self.thread.server
         self.https, self.ca = self.node.addresses["https"], str(directory / "ca.pem")

@@ -95,7 +95,9 @@ def serve_mcp(name: bytes) -> int:
 
     tools = library.MCPServer("demo", log_level="ERROR")
     tools.add_tool(who)
-    config = uvicorn.Config(tools.streamable_http_app(stateless_http=True), log_level="error")
+    app = tools.streamable_http_app(stateless_http=True)
+    # Avoid uvloop, which can crash the process if it still runs at exit (CPython gh-124619).
+    config = uvicorn.Config(app, loop="asyncio", log_level="error")
     listener = socket.create_server((HOST, 0))
     threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
     port: int = listener.getsockname()[1]

@@ -5,6 +5,7 @@ import select
 import selectors
 import sys
 import time
+from contextlib import suppress
 from typing import Final
 
 _SOCKETS_PER_CALL: Final = 500
@@ -18,14 +19,18 @@ It is added to the latency of a request, so it is the shortest sleep that Window
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Create a uvloop event loop, or a standard asyncio loop if uvloop is not installed."""
-    if sys.platform == "win32":
-        # The default loop lacks add_reader, which the DNS and TLS listeners use.
-        return asyncio.SelectorEventLoop(UnlimitedSelector())
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
+    if sys.platform != "win32":
+        with suppress(ImportError):
+            import uvloop
+
+            return uvloop.new_event_loop()
+    return new_standard_loop()
+
+
+def new_standard_loop() -> asyncio.AbstractEventLoop:
+    """Create a standard asyncio loop, regardless of the event loop policy."""
+    # The default loop of Windows lacks add_reader, which the DNS and TLS listeners use.
+    return asyncio.SelectorEventLoop(UnlimitedSelector() if sys.platform == "win32" else None)
 
 
 class UnlimitedSelector(selectors.SelectSelector):
