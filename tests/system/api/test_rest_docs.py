@@ -14,6 +14,8 @@ from tests.support.secured import connection_string_for
 PAGE = (ROOT / "docs/how-to/http.md").read_text()
 OPEN, SECURED = PAGE.split("## Use a secured registry")
 _EXAMPLE = re.compile(r"^\$ ((?:[^\n]*\\\n)*[^\n]*)\n(.*?)(?=^\$ |\Z)", re.DOTALL | re.MULTILINE)
+_BOOKMARK = re.compile(r"event: bookmark\nid: \d+\ndata: .*\n\n")
+"""A node can send a bookmark at any time, so the page cannot show where one appears."""
 
 
 def examples(text: str) -> list[tuple[str, str]]:
@@ -37,7 +39,7 @@ async def run_examples(text: str, directory: Path, **variables: str) -> None:
         process = await asyncio.create_subprocess_shell(
             command, stdout=asyncio.subprocess.PIPE, env=environment, cwd=directory
         )
-        printed = (await process.communicate())[0].decode()
+        printed = _BOOKMARK.sub("", (await process.communicate())[0].decode())
         assert pattern_of(expected).fullmatch(re.sub(r"\s", "", printed)), f"$ {command}\n{printed}"
 
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import httpx2
 
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, REPLICATED, on
 from tests.system.contract.watches import client_watch, raw_watch
@@ -120,6 +120,23 @@ async def events(stream: httpx2.Response) -> AsyncIterator[tuple[str, int, dict[
             yield name, number, json.loads(value)
 
 
+async def next_change(
+    received: AsyncIterator[tuple[str, int, dict[str, object]]], since: int
+) -> tuple[int, object]:
+    """Return the id and kind of the next change after the revision ``since``.
+
+    A node can send a bookmark at any time, so the function skips bookmarks.
+    """
+    async with asyncio.timeout(TIMEOUT_S):
+        while (event := await anext(received))[0] == "bookmark":
+            assert event[1] >= since
+            since = event[1]
+    name, number, change = event
+    assert name == "change"
+    assert number > since
+    return number, change["kind"]
+
+
 async def test_event_stream_resumes_at_another_node(cluster: Cluster, service: str) -> None:
     first_node, second_node = cluster.names[0], cluster.after(cluster.names[0])
     query = {"service": service}
@@ -129,10 +146,11 @@ async def test_event_stream_resumes_at_another_node(cluster: Cluster, service: s
             http.stream("GET", "/watch", params=query) as stream,
         ):
             local_events = events(stream)
-            assert (await anext(local_events))[0] == "snapshot"
+            name, start, _ = await anext(local_events)
+            assert name == "snapshot"
             await provider.register(service, port=80, id="o1")
-            name, last, change = await anext(local_events)
-            assert (name, change["kind"]) == ("change", "up")
+            last, kind = await next_change(local_events, start)
+            assert kind == "up"
         await provider.deregister(service, "o1")
 
         resumed = {"last-event-id": str(last)}
@@ -140,13 +158,8 @@ async def test_event_stream_resumes_at_another_node(cluster: Cluster, service: s
             cluster.http(second_node) as http,
             http.stream("GET", "/watch", params=query, headers=resumed) as stream,
         ):
-            remote_events = events(stream)
-            # A node that has not applied the deregistration yet starts with a bookmark.
-            while (event := await anext(remote_events))[0] == "bookmark":
-                assert event[1] >= last
-            name, after, change = event
-            assert (name, change["kind"]) == ("change", "down")
-            assert after > last
+            _, kind = await next_change(events(stream), last)
+            assert kind == "down"
 
 
 @on(REPLICATED)

@@ -14,7 +14,7 @@ from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Revision, ServiceName
 
 BOOKMARK_NS: Final = 10_000_000_000
-"""How often the current revision is sent to idle watchers.
+"""How often the current revision is sent to all watchers that are up to date.
 
 With a recent revision, a watcher can resume after a reconnect without downloading a full snapshot.
 """

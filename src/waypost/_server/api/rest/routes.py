@@ -634,8 +634,9 @@ OPERATIONS: Final = (
         description=(
             "The stream starts with a `snapshot` event, which has the `revision` and "
             "all `instances` regardless of health. Each `change` event is a "
-            "ChangeEvent. A `bookmark` event with the `revision` arrives after ten idle "
-            "seconds. To resume, send the last event id in `since` or `Last-Event-ID`. "
+            "ChangeEvent. A `bookmark` event has only the `revision`. A bookmark can arrive "
+            "at any time, and arrives about every ten seconds on an idle stream. "
+            "To resume, send the last event id in `since` or `Last-Event-ID`. "
             "The node then sends the missed changes, or a snapshot if it has discarded "
             "them. A slow reader receives the latest state instead of every change, and "
             "is disconnected if it reads nothing for 30 seconds."
