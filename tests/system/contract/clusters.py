@@ -83,8 +83,12 @@ class Cluster(clusters.Cluster):
 
     @contextlib.asynccontextmanager
     async def peer(self, name: str, client: str = "") -> AsyncIterator[Peer]:
-        """Open a raw connection to a node, and wait until the node accepts the handshake."""
+        """Open a raw connection to a node, and wait until the node accepts the handshake.
+
+        The peer responds to pings, but only while the test waits for a frame from it.
+        """
         peer = await Peer.connect(split_host_port(self.addresses[name]))
+        peer.responds_to_pings = True  # A slow write or an election outlasts the ping interval.
 
         async def try_handshake() -> bool:
             with contextlib.suppress(Unavailable):

@@ -126,7 +126,6 @@ async def test_cut_off_node_serves_only_default_reads(faulty: Cluster, service: 
 
         async def write() -> str:
             async with faulty.peer(name) as peer:
-                peer.responds_to_pings = True
                 frame_id = peer.request(
                     wire.WRITE, [Register(Instance(service, "o2", "127.1.0.1", 80))]
                 )

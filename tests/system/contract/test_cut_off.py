@@ -106,6 +106,7 @@ async def test_cut_off_node_rejects_renewals_and_expires_nothing(
 
         await wait_until(lambda: node.is_cut_off)
         assert set((await renew_all(http, renewals)).values()) == {503}
+        peer.responds_to_pings = False  # Otherwise, the peer skips the GOING frame.
         while (await peer.frame())[0] != wire.GOING:
             pass
         await wait_until(lambda: node.age_ms > 1_500 * LEASE_S)

@@ -23,7 +23,6 @@ class Heartbeats:
     """Sends heartbeats on a connection until it is stopped."""
 
     def __init__(self, peer: Peer) -> None:
-        peer.responds_to_pings = True
         self._task = asyncio.create_task(self._send(peer))
 
     async def _send(self, peer: Peer) -> None:
@@ -41,7 +40,6 @@ async def outlast_a_lease(
 ) -> None:
     """Register an instance that sends no heartbeats, and wait until it has expired."""
     async with cluster.peer(name) as silent:
-        silent.responds_to_pings = True  # It responds to pings only while it waits for a response.
         await silent.attach(f"s-{service}-silent", ttl_ms=ttl_ms, grace_ms=0)
         await silent.register(service, "silent", f"s-{service}-silent")
         await recorder.next_of("down", "silent")
@@ -53,7 +51,6 @@ async def test_silent_provider_expires_after_its_lease(cluster: Cluster, service
         cluster.client() as consumer,
         client_watch(consumer, service) as recorder,
     ):
-        silent.responds_to_pings = True  # It responds to pings only while it waits for a response.
         await silent.attach(f"s-{service}", ttl_ms=TTL_MS, grace_ms=GRACE_MS)
         began = time.monotonic()
         await silent.register(service, "o1", f"s-{service}")
@@ -153,8 +150,6 @@ async def test_moved_session_survives_its_old_connection(cluster: Cluster, servi
             await new.attach(session, ttl_ms=TTL_MS, grace_ms=0)
             heartbeats = Heartbeats(new)
             kind, _, _ = await old.frame()
-            while kind == wire.PING:
-                kind, _, _ = await old.frame()
             assert kind == wire.MOVED
 
         await outlast_a_lease(cluster, first_node, recorder, service)
