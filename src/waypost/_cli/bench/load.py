@@ -42,6 +42,8 @@ WATCHED: Final = "bench-watch"
 _ID_MAX: Final = 0xFFFF_FFFF
 """The largest frame id. Frame ids are unsigned 32-bit integers."""
 _VERSION: Final = b"v%08d"
+_NOTICES: Final = frozenset((wire.GOING, wire.MOVED, wire.SUPERSEDED, wire.NODES))
+"""The frames that a node can send at any time, and that respond to no request."""
 
 NextRequest = Callable[[], tuple[int, bytes, int]]
 """A function that returns the next request as (frame kind, body, number of operations)."""
@@ -109,6 +111,8 @@ class BenchConnection(asyncio.Protocol):
         for kind, frame_id, body in self._reader.feed(data):
             if kind == wire.PING:
                 self._transport.write(encode_frame(wire.PONG, frame_id))
+            elif kind in _NOTICES:
+                continue
             elif self.ready.done():
                 self.received(kind, body, now)
             elif kind == wire.FAULT:

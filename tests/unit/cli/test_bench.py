@@ -1,0 +1,26 @@
+"""The load generators of ``waypost bench`` pair each request with its own response."""
+
+import contextlib
+
+import pytest
+
+from tests.support.scripted_node import Peer, scripted
+from waypost._cli.bench.load import BenchConnection, connect_all
+from waypost._protocol import wire
+from waypost._protocol.connection_string import ConnectionString
+from waypost.errors import Unavailable
+
+
+@pytest.mark.parametrize("notice", ["GOING", "MOVED", "SUPERSEDED", "NODES"])
+async def test_notice_does_not_count_as_a_response(notice: str) -> None:
+    def refuse_after_notice(peer: Peer, frame_id: int, _body: bytes) -> None:
+        peer.send(getattr(wire, notice), 0)
+        peer.fault(frame_id, "unavailable", "The node has no quorum.")
+
+    async with scripted() as node:
+        node.responders[wire.RESOLVE] = refuse_after_notice
+        connection = BenchConnection()
+        await connect_all([connection], ConnectionString(addresses=(node.address,)))
+
+        with contextlib.closing(connection), pytest.raises(Unavailable, match="no quorum"):
+            await connection.request(wire.RESOLVE, wire.encode(wire.Resolve("orders")))
