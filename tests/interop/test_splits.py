@@ -1,12 +1,12 @@
 """Unmodified DNS, Consul and Nacos clients follow a split by its equivalent weights."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.interop.dns.programs import Backends, dig, haproxy
+from tests.interop.dns.programs import Backends, Proxy, dig, haproxy, nginx_with_srv
 from tests.support.clients.consul.programs import PY_CONSUL, python_program
 from tests.support.clients.nacos.programs import Client
 from tests.support.ports import free_ports
@@ -54,9 +54,12 @@ def node() -> Iterator[Node]:
     node.thread.stop()
 
 
-def test_dig_and_haproxy_follow_the_srv_weights(node: Node, tmp_path: Path) -> None:
+@pytest.mark.parametrize("start_proxy", [haproxy, nginx_with_srv])
+def test_proxy_follows_the_srv_weights(
+    start_proxy: Callable[[Path, str], Proxy], node: Node, tmp_path: Path
+) -> None:
     dns = node.addresses["dns"]
-    with Backends(*node.places), haproxy(tmp_path / "haproxy", dns) as proxy:
+    with Backends(*node.places), start_proxy(tmp_path / "proxy", dns) as proxy:
         poll_until(lambda: proxy.seen() == set(HOSTS), proxy.log)
         node.split("web", {"1": 95, "2": 5})
 

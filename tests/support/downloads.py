@@ -45,10 +45,13 @@ def cached(pins: Sequence[str], fill: Callable[[Path], None]) -> Path:
 
 def from_conda(program: str, package: str) -> str:
     """Return the path of a program. Install its conda-forge package if it is not on ``$PATH``."""
-    if found := shutil.which(program):
-        return found
+    return shutil.which(program) or str(conda_environment(package) / "bin" / program)
+
+
+def conda_environment(package: str) -> Path:
+    """Install a conda-forge package, and return the directory of its environment."""
     if not shutil.which("micromamba"):
-        pytest.skip(f"needs {program}, or micromamba to install it")
+        pytest.skip(f"needs micromamba to install {package}")
 
     def install(directory: Path) -> None:
         command = [
@@ -63,7 +66,7 @@ def from_conda(program: str, package: str) -> str:
         ]
         subprocess.run(command, check=True)
 
-    return str(cached([package], install) / "env/bin" / program)
+    return cached([package], install) / "env"
 
 
 def from_pypi(*requirements: str) -> Path:

@@ -12,7 +12,7 @@ from typing import Any, Self
 
 from tests.interop.lifecycle import INSTANCE_IDS, SERVICE
 from tests.support.clients.program import SHUTDOWN_POLL_S, Program
-from tests.support.downloads import installed
+from tests.support.downloads import conda_environment, installed
 from tests.support.ports import free_ports
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import ServerThread
@@ -151,27 +151,41 @@ class Proxy(Program):
 
 
 def nginx(directory: Path, backend_port: int, *resolvers: str) -> Proxy:
+    """Start an nginx that reads address records."""
+    location = f"set $name {SERVICE}.service.waypost; proxy_pass http://$name:{backend_port};"
+    return _nginx(installed("nginx", "nginx-light"), directory, resolvers, location)
+
+
+def nginx_with_srv(directory: Path, *resolvers: str) -> Proxy:
+    """Start an nginx that reads SRV records, which the nginx of Debian 12 cannot do."""
+    program = str(conda_environment("nginx=1.31.1") / "bin/nginx")
+    upstream = (
+        f"upstream srv {{ zone srv 256k; server service.waypost service={SERVICE} resolve; }}"
+    )
+    return _nginx(program, directory, resolvers, "proxy_pass http://srv;", upstream)
+
+
+def _nginx(
+    program: str, directory: Path, resolvers: tuple[str, ...], location: str, upstream: str = ""
+) -> Proxy:
     directory.mkdir()
     (port,) = free_ports(1)
     config = directory / "nginx.conf"
     config.write_text(
-        f"""daemon off; master_process off; pid {directory}/pid; error_log stderr;
+        f"""daemon off; master_process off; user root; pid {directory}/pid; error_log stderr;
         events {{}}
         http {{
             access_log off; client_body_temp_path {directory}; proxy_temp_path {directory};
             fastcgi_temp_path {directory}; uwsgi_temp_path {directory}; scgi_temp_path {directory};
             resolver {" ".join(resolvers)} valid=1s ipv6=off;
+            {upstream}
             server {{
                 listen 127.0.0.1:{port};
-                location / {{
-                    set $service {SERVICE}.service.waypost;
-                    proxy_pass http://$service:{backend_port};
-                }}
+                location / {{ {location} }}
             }}
         }}"""
     )
-    command = [installed("nginx", "nginx-light"), "-p", str(directory), "-c", str(config)]
-    return Proxy(directory, command, port)
+    return Proxy(directory, [program, "-p", str(directory), "-c", str(config)], port)
 
 
 def haproxy(directory: Path, *resolvers: str) -> Proxy:
