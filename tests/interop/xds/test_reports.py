@@ -279,7 +279,7 @@ def send_requests(envoy: SecuredDocumentedEnvoy, *, rate: int, seconds: int) -> 
 def test_logs_cost_a_node_a_fraction_of_what_envoy_spends(
     cluster: SecuredCluster, quick_envoy: SecuredDocumentedEnvoy
 ) -> None:
-    """The ratio is about 0.11. Unlike a share of a core, it holds on a slow or busy machine."""
+    """The logs cost about 11% of Envoy's CPU time, even on a slow or busy machine."""
     idle_s = cpu_during(cluster, lambda: time.sleep(5))
     before_s = cpu_s(quick_envoy.process.pid)
 
@@ -288,11 +288,14 @@ def test_logs_cost_a_node_a_fraction_of_what_envoy_spends(
     envoy_s = cpu_s(quick_envoy.process.pid) - before_s
     # Only one node reads the logs. The others show how much it would have used without them.
     *others, reader = sorted(used_s, key=lambda name: used_s[name] / idle_s[name])
-    scale = sum(map(used_s.__getitem__, others)) / sum(map(idle_s.__getitem__, others))
+    scale = sum(used_s[name] for name in others) / sum(idle_s[name] for name in others)
     logs_s = used_s[reader] - scale * idle_s[reader]
     print(f"The logs of 30,000 requests took {logs_s:.2f} s, and Envoy took {envoy_s:.2f} s.")
     # A slow node skips the logs that exceed its budget, so compare the cost of one request.
-    poll_until(lambda: logs_s * 30_000 <= 0.2 * envoy_s * counted_calls(cluster))
+    poll_until(
+        lambda: logs_s * 30_000 <= 0.2 * envoy_s * counted_calls(cluster),
+        lambda: f"{counted_calls(cluster):.0f} calls are counted",
+    )
     poll_until(lambda: traffic_of(cluster)["is_partial"] or has_counted(cluster, 30_000))
 
 

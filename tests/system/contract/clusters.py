@@ -85,7 +85,7 @@ class Cluster(clusters.Cluster):
     async def peer(self, name: str, client: str = "") -> AsyncIterator[Peer]:
         """Open a raw connection to a node, and wait until the node accepts the handshake.
 
-        The peer responds to pings, but only while the test waits for a frame from it.
+        While the test waits for a frame, the peer responds to pings and skips GOING frames.
         """
         peer = await Peer.connect(split_host_port(self.addresses[name]))
         peer.responds_to_pings = True  # A slow write or an election outlasts the ping interval.

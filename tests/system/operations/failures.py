@@ -200,7 +200,7 @@ def kill_member(lab: Lab) -> Iterator[NodeProcess]:
     poll_until(
         lambda: f"WARNING waypost.server: Resolved MemberDown: {member}." in witness.log.read_text()
     )
-    # The witness also logs the leader's report if that arrives before it notices the loss itself.
+    # The leader's report can arrive first, so count only the witness's own report.
     own_report = f"Node {witness.name} at {witness.address} cannot reach node {member}"
     assert witness.log.read_text().count(own_report) == 1
 

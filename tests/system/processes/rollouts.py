@@ -303,8 +303,8 @@ def survives_registry_outage(*, restarts: bool) -> Callable[[Run], None]:
 
 _FAILS_FOR_BILLING = CANARY._replace(fails_for="billing")
 _LOSES_A_ROUTE = CANARY._replace(not_found=0.02)
-_DEFAULT_HOLD = "--steps", "10,50,100"
-"""The plan for mild faults, which the simulation also misses in some runs with a hold of 15 s."""
+_PLAN_FOR_MILD_FAULTS = "--steps", "10,50,100"
+"""A plan with the default hold. A hold of 15 s sometimes misses mild faults."""
 SCENARIOS = {
     "failing": Scenario(
         rolls_back("fails more often", last_step=0),
@@ -312,8 +312,10 @@ SCENARIOS = {
         plan=(),
     ),
     "slow": Scenario(rolls_back("is slower", last_step=0), CANARY._replace(slower=5), plan=()),
-    "slow-tail": Scenario(rolls_back("is slower"), CANARY._replace(tail=0.03), plan=_DEFAULT_HOLD),
-    "lost-route": Scenario(rolls_back("lost a route"), _LOSES_A_ROUTE, plan=_DEFAULT_HOLD),
+    "slow-tail": Scenario(
+        rolls_back("is slower"), CANARY._replace(tail=0.03), plan=_PLAN_FOR_MILD_FAULTS
+    ),
+    "lost-route": Scenario(rolls_back("lost a route"), _LOSES_A_ROUTE, plan=_PLAN_FOR_MILD_FAULTS),
     "crash-loop": Scenario(
         rolls_back("restarted|status was (connect|reset)"), CANARY._replace(crashes_after_s=HOLD_S)
     ),
@@ -342,7 +344,7 @@ SCENARIOS = {
     "shared-outage": Scenario(completes_despite_shared_outages),
     "leader-killed": Scenario(after_leader_loss(completes)),
     "leader-killed-lost-route": Scenario(
-        after_leader_loss(rolls_back("lost a route")), _LOSES_A_ROUTE, plan=_DEFAULT_HOLD
+        after_leader_loss(rolls_back("lost a route")), _LOSES_A_ROUTE, plan=_PLAN_FOR_MILD_FAULTS
     ),
     "registry-stopped": Scenario(survives_registry_outage(restarts=True)),
     "registry-unreachable": Scenario(survives_registry_outage(restarts=False)),
