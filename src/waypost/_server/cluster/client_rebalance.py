@@ -12,7 +12,9 @@ This module does no I/O and reads no clock.
 """
 
 import logging
-from collections.abc import Container
+from bisect import bisect
+from collections.abc import Callable, Container
+from itertools import accumulate
 from typing import Final
 
 log = logging.getLogger("waypost.cluster")
@@ -53,7 +55,9 @@ A new node may receive all of them, and needs up to half of a core for their han
 class ClientRebalance:
     """Tracks the client counts of a node's peers and decides which clients to move."""
 
-    def __init__(self) -> None:
+    def __init__(self, random: Callable[[], float]) -> None:
+        """``random`` must return numbers in [0, 1)."""
+        self._random = random
         self._reports: dict[str, tuple[int, int]] = {}
         self._peers: frozenset[str] = frozenset()
         self._quiet_since_ns = 0
@@ -96,7 +100,16 @@ class ClientRebalance:
         addresses: list[str] = []
         senders = 1 + sum(count > share for count in peers.values())
         for _ in range(min(surplus, self._pace, max(1, MOVES_PER_S_MAX // senders))):
-            emptiest = min(peers, key=peers.__getitem__)
-            peers[emptiest] += 1
-            addresses.append(emptiest)
+            target = self._pick_target(peers, share)
+            peers[target] += 1
+            addresses.append(target)
         return addresses
+
+    def _pick_target(self, peers: dict[str, int], share: float) -> str:
+        """Pick a peer at random, in proportion to the number of clients that it lacks.
+
+        A peer that clients cannot reach stays empty. Always picking the emptiest peer would
+        therefore keep the clients from moving to any other peer.
+        """
+        bounds = list(accumulate(max(0.0, share - count) for count in peers.values()))
+        return list(peers)[bisect(bounds, self._random() * bounds[-1])]

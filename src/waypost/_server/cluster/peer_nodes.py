@@ -93,7 +93,7 @@ class Cluster:
             if snapshots is None
             else LogReplication(node, engine, snapshots, self.peers, self.name_of)
         )
-        self._rebalance = ClientRebalance()
+        self._rebalance = ClientRebalance(random)
         self._learners = Learners()
         self._has_handed_over = False
         node.problems.add_readiness(self._health.problems)

@@ -1,5 +1,7 @@
 """Simulate how nodes exchange their client counts and rebalance clients."""
 
+from random import Random
+
 from waypost._server.cluster.client_rebalance import MOVES_PER_S_MAX, QUIET_NS, ClientRebalance
 
 S = 1_000_000_000
@@ -12,7 +14,9 @@ class Nodes:
     def __init__(self, **clients: int) -> None:
         self.clients = clients
         self.up = set(clients)
-        self.rebalancers = {name: ClientRebalance() for name in clients}
+        self.firewalled: set[str] = set()
+        self.random = Random(1).random
+        self.rebalancers = {name: ClientRebalance(self.random) for name in clients}
         self.now_s = 0
         self.moved = 0
 
@@ -24,6 +28,8 @@ class Nodes:
                     self.rebalancers[other].reported(name, self.clients[name], self.now_s * S)
             for name in self.up:
                 for target in self.rebalancers[name].due(self.clients[name], self.now_s * S):
+                    if target in self.firewalled:
+                        continue
                     self.clients[name] -= 1
                     self.clients[target] += 1
                     self.moved += 1
@@ -36,7 +42,7 @@ class Nodes:
             self.clients[other] += left // len(self.up) + (number < left % len(self.up))
         self.run(4)
         self.up.add(name)
-        self.rebalancers[name] = ClientRebalance()
+        self.rebalancers[name] = ClientRebalance(self.random)
 
 
 def test_clients_are_balanced_a_minute_after_a_restart() -> None:
@@ -90,6 +96,15 @@ def test_large_cluster_fills_a_new_node_at_a_limited_rate() -> None:
     assert nodes.moved < 4800, "some clients moved twice"
 
 
+def test_new_node_gets_its_share_while_another_is_firewalled() -> None:
+    nodes = Nodes(a=100, b=100, c=100, d=0, e=0)
+    nodes.firewalled.add("d")
+
+    nodes.run(QUIET_S + 60)
+
+    assert nodes.clients["e"] >= 55
+
+
 def test_node_without_reports_is_ignored() -> None:
     nodes = Nodes(a=3000, b=3000, c=0)
     nodes.up.remove("c")
@@ -109,6 +124,6 @@ def test_no_client_is_sent_to_a_node_that_has_just_disconnected() -> None:
 
 
 def test_single_node_keeps_its_clients() -> None:
-    single = ClientRebalance()
+    single = ClientRebalance(Random(1).random)
 
     assert all(single.due(5000, second * S) == [] for second in range(100))

@@ -11,6 +11,7 @@ lease expires.
 
 import asyncio
 import contextlib
+import random
 from collections import deque
 from typing import Final
 
@@ -56,7 +57,7 @@ The value is well below the default termination grace period in Kubernetes, whic
 _SENT_HISTORY_MAX: Final = 10
 """The number of rebalancing rounds to wait for a client to move to another node.
 
-If the client is still connected after these rounds, the server may ask a different client to move.
+A client that is still connected after these rounds has decided to stay, and may be asked again.
 """
 _STEP_S: Final = 0.25
 """How long shutdown waits for a client to disconnect before it asks more clients to move.
@@ -86,7 +87,7 @@ class NativeServer:
         self._all_left = asyncio.Event()
         self._to_notify: list[NativeConnection] = []
         """The connections that have yet to be asked to move to another node."""
-        self._sent: deque[list[NativeConnection]] = deque(maxlen=_SENT_HISTORY_MAX)
+        self._sent: deque[list[NativeConnection]] = deque()
         """The connections that were asked to move in each of the recent rebalancing rounds."""
         self._is_stopping = self._has_stopped = False
         self._native_port: NativePort | None = None
@@ -136,11 +137,16 @@ class NativeServer:
         number of new requests is reduced by the number of clients that were asked recently and are
         still connected.
         """
-        if not self._is_stopping:
-            self._to_notify = []  # The node is ready again, so its remaining clients can stay.
+        if self._is_stopping:
+            return
+        self._to_notify = []  # The node is ready again, so its remaining clients can stay.
+        if len(self._sent) > _SENT_HISTORY_MAX:
+            for connection in self._sent.popleft():
+                connection.is_going_away = False
         leaving = sum(each in self._connections for sent in self._sent for each in sent)
         staying = [each for each in self._connections if not each.is_going_away]
-        sent = staying[: max(0, len(places) - leaving)]
+        # In a fixed order, a few clients that never move would get all the requests.
+        sent = random.sample(staying, min(len(staying), max(0, len(places) - leaving)))
         for connection, place in zip(sent, places, strict=False):
             connection.going(is_stopping=False, to=place)
         self._sent.append(sent)

@@ -129,7 +129,7 @@ async def test_stop_finishes_although_a_client_stays(
     assert await peer.receives_eof()
 
 
-async def test_rebalancing_notifies_each_client_once(native: NativeHarness) -> None:
+async def test_rebalancing_notifies_a_moving_client_once(native: NativeHarness) -> None:
     peers = [await native.connect() for _ in range(2)]
 
     native.server.spread_clients(["10.0.0.7:8300"] * 2)
@@ -155,6 +155,17 @@ async def test_rebalancing_waits_for_clients_that_are_still_moving(native: Nativ
     await wait_until(lambda: len(native.server.connections) == 2, "the connection is closed")
     native.server.spread_clients(["10.0.0.7:8300"])
     assert moving() == 1
+
+
+async def test_rebalancing_asks_a_client_again_after_it_has_stayed(native: NativeHarness) -> None:
+    peer = await native.connect()
+    native.server.spread_clients(["127.0.0.7:8300"])
+    await peer.receive(wire.GOING, 0)
+
+    for _ in range(server._SENT_HISTORY_MAX + 1):
+        native.server.spread_clients(["127.0.0.8:8300"])
+
+    assert wire.decode_text(await peer.receive(wire.GOING, 0)) == "127.0.0.8:8300"
 
 
 async def test_client_over_the_file_limit_gets_overloaded(native: NativeHarness) -> None:
