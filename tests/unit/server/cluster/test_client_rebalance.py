@@ -14,7 +14,6 @@ class Nodes:
     def __init__(self, **clients: int) -> None:
         self.clients = clients
         self.up = set(clients)
-        self.firewalled: set[str] = set()
         self.random = Random(1).random
         self.rebalancers = {name: ClientRebalance(self.random) for name in clients}
         self.now_s = 0
@@ -28,8 +27,6 @@ class Nodes:
                     self.rebalancers[other].reported(name, self.clients[name], self.now_s * S)
             for name in self.up:
                 for target in self.rebalancers[name].due(self.clients[name], self.now_s * S):
-                    if target in self.firewalled:
-                        continue
                     self.clients[name] -= 1
                     self.clients[target] += 1
                     self.moved += 1
@@ -96,13 +93,14 @@ def test_large_cluster_fills_a_new_node_at_a_limited_rate() -> None:
     assert nodes.moved < 4800, "some clients moved twice"
 
 
-def test_new_node_gets_its_share_while_another_is_firewalled() -> None:
-    nodes = Nodes(a=100, b=100, c=100, d=0, e=0)
-    nodes.firewalled.add("d")
+def test_emptiest_node_is_not_the_only_target() -> None:
+    """The emptiest node may be one that clients cannot reach."""
+    nodes = Nodes(a=1500, b=1200, c=0, d=300)
+    nodes.run(QUIET_S)
 
-    nodes.run(QUIET_S + 60)
+    targets = nodes.rebalancers["a"].due(1500, (nodes.now_s + 1) * S)
 
-    assert nodes.clients["e"] >= 55
+    assert set(targets) == {"c", "d"}
 
 
 def test_node_without_reports_is_ignored() -> None:
