@@ -15,6 +15,7 @@ from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost._protocol import wire
 from waypost._protocol.connection_string import connection_text, parse_connection_string
 from waypost._protocol.json_views import AUDIT_GAPS
+from waypost.errors import Rejected
 
 _ASIDE = ("what", "refused")
 
@@ -81,17 +82,8 @@ def _shown(did: dict[str, object]) -> tuple[str, str, str]:
 
 async def _compare(ago_ms: int, server: str) -> int:
     """Report the revisions at which a node's audit log differs from that of most other nodes."""
-    registry = parse_connection_string(server)
     cluster = await request_cluster(server, wire.ClusterRequest("status"))
-    trails: dict[str, dict[int, bytes]] = {}
-    for member in cluster.members:
-        if member.role != "away":
-            addresses = [member.address] if member.address else registry.addresses
-            node = connection_text(registry.token, addresses, registry.fingerprint)
-            # Send a request only for its side effect: the node applies all committed log entries
-            # before it responds, which brings its audit log up to date.
-            await request_access(node, wire.AccessRequest("list"))
-            trails[member.name] = await _digests(node, ago_ms)
+    trails, skipped = await _read_all(cluster.members, ago_ms, server)
     # Each node is queried at a slightly different time, so the logs can start at different
     # revisions. Compare only the revisions that all logs cover.
     first = max(min(trail, default=0) for trail in trails.values())
@@ -117,10 +109,41 @@ async def _compare(ago_ms: int, server: str) -> int:
             f"Compared revisions {first} to {cluster.commit}. A node has no audit entries for "
             "revisions that it received in a snapshot."
         )
+        note += "".join(f" Node {name} was skipped ({why})." for name, why in skipped.items())
         output.print_table(("NODE", "FIRST REVISION", "DIFFERENCES", "AT REVISIONS"), rows, note)
     else:
-        output.print_json({"first": first, "last": cluster.commit, "differing": differing})
+        output.print_json(
+            {"first": first, "last": cluster.commit, "differing": differing, "skipped": skipped}
+        )
     return exits.NOT_AS_WANTED if any(differing.values()) else exits.OK
+
+
+async def _read_all(
+    members: list[wire.MemberView], ago_ms: int, server: str
+) -> tuple[dict[str, dict[int, bytes]], dict[str, str]]:
+    """Return the digests of each node's audit log, and the reason for each skipped node."""
+    registry = parse_connection_string(server)
+    trails: dict[str, dict[int, bytes]] = {}
+    skipped: dict[str, str] = {}
+    for member in members:
+        if member.role == "away":
+            skipped[member.name] = "unreachable"
+            continue
+        addresses = [member.address] if member.address else registry.addresses
+        node = connection_text(registry.token, addresses, registry.fingerprint)
+        # Send a request only for its side effect: the node applies all committed log entries
+        # before it responds, which brings its audit log up to date.
+        await request_access(node, wire.AccessRequest("list"))
+        try:
+            trails[member.name] = await _digests(node, ago_ms)
+        except Rejected:
+            skipped[member.name] = "no audit log"
+    if not trails:
+        raise Rejected(
+            "No reachable node has an audit log, which needs a data directory. See "
+            "docs/how-to/security.md#audit-log."
+        )
+    return trails, skipped
 
 
 async def _digests(server: str, ago_ms: int) -> dict[int, bytes]:

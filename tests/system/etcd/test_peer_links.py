@@ -1,5 +1,6 @@
 """Diskless nodes find and authenticate each other. The contract tests cover the links' users."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 from tests.support.fleets import enforce, fleet, rebalance_quickly, wait_until_spread
 from tests.support.native_peer import Peer
 from tests.support.ports import free_port
+from tests.support.processes import Cli
 from tests.support.secured import administer, allow
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import EtcdNode, diskless, running
@@ -183,6 +185,39 @@ async def test_diskless_node_needs_the_secret_of_stopped_members(
             pass
     async with diskless(settings, "b", secret_file=str(right)) as b:
         assert b.node.catalog.mode == "enforced"
+
+
+async def test_comparison_of_audit_logs_skips_a_diskless_node(
+    settings: EtcdSettings, tmp_path: Path
+) -> None:
+    secret = tmp_path / "secret"
+    secret.write_text(generate_cluster_secret())
+    config = NodeConfig(
+        name="a", data_dir=str(tmp_path / "a"), secret_file=str(secret), must_be_secured=True
+    )
+    where = {"endpoints": settings.endpoints[0], "prefix": settings.prefix, "anyway": "yes"}
+    command = ("audit", "--compare", "--secret-file", str(secret), "--server")
+    async with running(config) as a:
+        await a.registry.cluster(wire.ClusterRequest("switch", engine="etcd", settings=where))
+        async with diskless(settings, "b", secret_file=str(secret)) as b:
+            await wait_until_linked(a, b)
+
+            result = await asyncio.to_thread(Cli(tmp_path).spawn, *command, a.native_address)
+
+    assert result.code == 0, result.err
+    assert result.json["differing"] == {"a": []}
+    assert list(result.json["skipped"]) == ["b"]
+
+
+async def test_comparison_fails_if_no_node_has_an_audit_log(
+    settings: EtcdSettings, secret: str, tmp_path: Path
+) -> None:
+    command = ("audit", "--compare", "--secret-file", secret, "--server")
+    async with diskless(settings, "a", secret_file=secret) as a:
+        result = await asyncio.to_thread(Cli(tmp_path).spawn, *command, a.native_address)
+
+    assert result.code == 4
+    assert "No reachable node has an audit log" in result.err
 
 
 @pytest.mark.parametrize(("first", "second"), [("192.0.2.1:1", ""), ("", "192.0.2.1:1")])

@@ -124,8 +124,8 @@ class IdentityOperations:
         trail = self._node.audit_trail
         if trail is None:
             raise Rejected(
-                f"Node {self._node.name} has no audit log because it has no data directory. Run "
-                "a node with --data-dir to record one (see docs/how-to/security.md#audit-log)."
+                f"Node {self._node.name} has no audit log because it has no data directory. Use "
+                "a node that has one, if there is any (see docs/how-to/security.md#audit-log)."
             )
         since = time_text(max(0, self._node.wall_ms() - ago_ms))
         return trail.access_log(since) if of_this_node else trail.lines(since)
