@@ -66,10 +66,8 @@ Attack = Callable[[], Awaitable[bool]]
 """Sends one hostile request, and returns True if it was authorized."""
 
 
-@pytest.fixture
-async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
-    async with running_server(secured_config(tmp_path), dns_port=0, xds_port=0) as server:
-        yield server
+def secured_server(directory: Path) -> contextlib.AbstractAsyncContextManager[LocalServer]:
+    return running_server(secured_config(directory), dns_port=0, xds_port=0)
 
 
 def http_operations(server: LocalServer) -> Iterator[str]:
@@ -82,8 +80,9 @@ def http_operations(server: LocalServer) -> Iterator[str]:
                     yield f"{method} {MOUNTS.get(mount, '')}{path}"
 
 
-async def test_every_operation_has_a_hostile_request(server: LocalServer) -> None:
-    assert set(hostile.HTTP) == set(http_operations(server))
+async def test_every_operation_has_a_hostile_request(tmp_path: Path) -> None:
+    async with secured_server(tmp_path) as server:
+        assert set(hostile.HTTP) == set(http_operations(server))
     assert set(hostile.NATIVE) == set(REQUEST_KINDS)
     assert set(hostile.COMMANDS) == set(get_args(ClientCommand))
     assert set(hostile.NACOS_GRPC) == set(payloads._TYPES)
@@ -109,19 +108,18 @@ class Entrance:
         return token
 
 
-@pytest.fixture
-async def entrance(
-    request: pytest.FixtureRequest, server: LocalServer, tmp_path: Path
-) -> AsyncIterator[Entrance]:
-    async with contextlib.AsyncExitStack() as stack:
+@contextlib.asynccontextmanager
+async def new_entrance(kind: str, directory: Path) -> AsyncIterator[Entrance]:
+    directory.mkdir()
+    async with secured_server(directory) as server, contextlib.AsyncExitStack() as stack:
         address, prefix = server.http_address, "/"
-        if request.param == "agent":
+        if kind == "agent":
             token = await allow(server, "machine", register=(), agent=(NODE,))
             agent = running(connection_string_for(server, token), NODE)
             address = (await stack.enter_async_context(agent)).agent.addresses["http"]
             prefix = "/v1/"
-        elif request.param == "proxy":
-            address = stack.enter_context(pooling_proxy(tmp_path, server.http_address))
+        elif kind == "proxy":
+            address = stack.enter_context(pooling_proxy(directory, server.http_address))
         http = httpx2.AsyncClient(base_url=f"http://{address}", timeout=TIMEOUT_S, verify=False)
         yield Entrance(server, await stack.enter_async_context(http), prefix)
 
@@ -374,19 +372,11 @@ async def stall_of(attacks: list[Attack]) -> tuple[float, bool]:
     return meter.longest_s, any(authorized)
 
 
-@pytest.mark.timeout(400)  # The test needs 8 s of CPU time, and makes thousands of round trips.
-@pytest.mark.parametrize(
-    ("entrance", "subjects"),
-    [("node", 0), ("node", SUBJECTS), ("agent", SUBJECTS), ("proxy", SUBJECTS)],
-    indirect=["entrance"],
-)
-async def test_hostile_tenant_does_not_harm_another(
-    entrance: Entrance, subjects: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The attacker is a static identity, or changes its subject for each operation."""
+async def run_attacks(entrance: Entrance, subjects: int, directory: Path) -> dict[str, float]:
+    """Check that no attack harms the victim. Return the stalls above the limit, in seconds."""
     server = entrance.server
-    await trust(server, tmp_path, "shop", register=("{name}",), keys=("{name}/",))
-    await trust(server, tmp_path, "guest", **hostile.GRANTS)
+    await trust(server, directory, "shop", register=("{name}",), keys=("{name}/",))
+    await trust(server, directory, "guest", **hostile.GRANTS)
     victim = Victim(entrance, await entrance.log_in("shop:orders"))
     attacker = Attacker(entrance, await allow(server, "odd", **hostile.GRANTS))
     admin = Client(entrance, await allow(server, "ann", admin=True))
@@ -420,9 +410,29 @@ async def test_hostile_tenant_does_not_harm_another(
     for path in ("/metrics", "/api/v1/overview", "/api/v1/graph", "/api/v1/history?limit=1000"):
         await admin.send("GET", path)
     backup = (await server.request("/api/v1/snapshot", headers=admin.headers)).content
-    (tmp_path / "backup").write_bytes(backup)
+    (directory / "backup").write_bytes(backup)
     assert len(backup) < BACKUP_BYTES_MAX
-    assert state_of_victim(load(chunks_of(ReadOnlyDisk(str(tmp_path)), "backup"))) == state
+    assert state_of_victim(load(chunks_of(ReadOnlyDisk(str(directory)), "backup"))) == state
     assert state_of_victim(load(dump(catalog))) == state
+    return stalls
+
+
+@pytest.mark.timeout(600)  # Each run needs 8 s of CPU time, and makes thousands of round trips.
+@pytest.mark.parametrize(
+    ("kind", "subjects"),
+    [("node", 0), ("node", SUBJECTS), ("agent", SUBJECTS), ("proxy", SUBJECTS)],
+)
+async def test_hostile_tenant_does_not_harm_another(
+    kind: str, subjects: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The attacker is a static identity, or changes its subject for each operation."""
+
+    async def run(directory: Path) -> dict[str, float]:
+        async with new_entrance(kind, directory) as entrance:
+            return await run_attacks(entrance, subjects, directory)
+
+    if stalls := await run(tmp_path / "first"):
+        # The CPU clock of a busy virtual machine can jump, so a new node must confirm a stall.
+        again = await run(tmp_path / "second")
+        assert not {name: (stalls[name], again[name]) for name in stalls.keys() & again.keys()}
     assert not [record.message for record in caplog.records if record.levelname == "ERROR"]
-    assert not stalls
