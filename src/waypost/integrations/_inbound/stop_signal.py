@@ -83,6 +83,7 @@ class StopSignal:
                 _on_loop[loop] = partial(self._begin, _on_loop.get(loop) or _graceful_stop())
                 loop.add_signal_handler(signal.SIGTERM, _on_loop[loop])
                 self._installed = signal.getsignal(signal.SIGTERM)
+                loop.call_soon(self._drain_if_missed)  # The old handler may already be scheduled.
         else:
             signal.signal(signal.SIGTERM, on_signal)
             self._installed = on_signal
@@ -110,6 +111,16 @@ class StopSignal:
                 await sleep(0.05)
 
         module.check_multiprocess_shutdown_event = until_drained
+
+    def _drain_if_missed(self) -> None:
+        """Start the drain if a gunicorn worker has handled SIGTERM before ``hold`` was called.
+
+        Such a worker keeps serving for up to a second, so the other workers would hand the instance
+        over to it instead of draining.
+        """
+        worker = gunicorn_worker()
+        if worker is not None and not worker.alive and not self._has_begun:
+            self._begin(lambda: None)
 
     def _drain_and_wait(self) -> None:
         if not self._has_begun:
