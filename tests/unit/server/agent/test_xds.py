@@ -379,7 +379,7 @@ async def test_idle_connections_keep_no_xds_client_out(
             await client.resolve("web")
             for _ in range(20):
                 reader, writer = await asyncio.open_connection(*address)
-                stack.callback(writer.transport.abort)
+                stack.callback(writer.close)
                 with contextlib.suppress(OSError):
                     await reader.read(1)  # The server sends its settings, or closes.
 
