@@ -58,6 +58,10 @@ class DiskThread:
         self._on_failed = on_failed
         self._on_space = on_space
         self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()
+        self._writes: list[Write] = []
+        """The writes that have left the queue, but are not on the disk yet."""
+        self._timeout: float | None = _MARK_AFTER_SECONDS
+        """How long the next step waits for work, in seconds."""
         self._has_space = wal.has_room(1)
         self._applied = 0
         self._is_idle = False
@@ -105,33 +109,37 @@ class DiskThread:
         await self._stopped.wait()
 
     def _run(self) -> None:
+        while self._step():
+            pass
+
+    def _step(self) -> bool:
+        """Wait for work and perform it. Return False once the thread has stopped or failed."""
         try:
-            self._work()
+            if self._work():
+                return True
         except BaseException as error:  # noqa: BLE001 - every failure must stop the node
             self._call(self._on_failed, error)
-        finally:
-            self._call(self._stopped.set)
+        self._call(self._stopped.set)
+        return False
 
-    def _work(self) -> None:
-        writes: list[Write] = []
-        timeout: float | None = _MARK_AFTER_SECONDS
-        while True:
-            items, applied = self._take(timeout)
-            writes += [item for item in items if isinstance(item, Write)]
-            if not writes:
-                timeout = self._rest(applied, waited=0 if items else timeout or 0)
-            elif self._write(writes, applied):
-                writes, timeout = [], _MARK_AFTER_SECONDS
-            else:
-                timeout = _SPACE_CHECK_INTERVAL_S
-            for item in items:
-                if item is not None and not isinstance(item, Write):
-                    item()
-            if any(item is None for item in items):
-                self._wal.mark(0 if writes else applied)
-                self._wal.sync_commit()
-                return
-            self._prepare()
+    def _work(self) -> bool:
+        items, applied = self._take(self._timeout)
+        self._writes += [item for item in items if isinstance(item, Write)]
+        if not self._writes:
+            self._timeout = self._rest(applied, waited=0 if items else self._timeout or 0)
+        elif self._write(self._writes, applied):
+            self._writes, self._timeout = [], _MARK_AFTER_SECONDS
+        else:
+            self._timeout = _SPACE_CHECK_INTERVAL_S
+        for item in items:
+            if item is not None and not isinstance(item, Write):
+                item()
+        if any(item is None for item in items):
+            self._wal.mark(0 if self._writes else applied)
+            self._wal.sync_commit()
+            return False
+        self._prepare()
+        return True
 
     def _take(self, timeout: float | None) -> tuple[list[Write | _Job | None], int]:
         """Wait up to ``timeout`` seconds, and return all queued items and the applied index."""
