@@ -277,7 +277,7 @@ async def test_new_connection_does_not_examine_all_active_ones() -> None:
     connections = HttpConnections(MagicMock(**{"connection_tracker.is_enforced": False}), Mock())
     for _ in range(3 * CHANGED_MAX + 1):
         connection = cast("Closable", Active())
-        connections.open.add(connection)
+        connections.open[connection] = None
         connections.note_change(connection)
         await asyncio.sleep(0)
     examined.clear()

@@ -101,7 +101,7 @@ class Waits:
 
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
-        self._wakes: set[Wake] = set()
+        self._wakes: dict[Wake, None] = {}
         self._shares = SharedLimit(WAITING_MAX)
         self.is_closing = False
 
@@ -156,7 +156,7 @@ class Waits:
 
         # There is no await between checking the topic and watching it, so no change can be missed.
         unwatch = topic.watch(wake)
-        self._wakes.add(wake)
+        self._wakes[wake] = None
         if account:
             self._shares.add(account)
         gone = request.disconnected()
@@ -175,7 +175,7 @@ class Waits:
             timer.cancel()
             gone.remove_done_callback(wake)
             gone.cancel()
-            self._wakes.discard(wake)
+            self._wakes.pop(wake, None)
             if account:
                 self._shares.add(account, -1)
 

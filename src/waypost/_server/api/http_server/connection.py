@@ -166,7 +166,7 @@ class HttpConnection(asyncio.Protocol):
         if self._agent is None and not self._connections.make_room(self._network):
             self._refuse(503, FULL)
             return
-        self._connections.open.add(self)
+        self._connections.open[self] = None
         self.note_activity()
         self._timer = self._loop.call_later(IDLE_MS / 1000, self._check_idle)
 

@@ -68,7 +68,7 @@ class HttpConnections:
         self.dispatcher = dispatcher
         self._files = files
         dispatcher.connection_tracker.capacities["http"] = CONNECTIONS_MAX
-        self.open: set[Closable] = set()
+        self.open: dict[Closable, None] = {}
         self._idle = EvictionOrder[Closable]()
         """The idle connections, by their ``idle_group``."""
         self.changed: set[Closable] = set()
@@ -81,7 +81,7 @@ class HttpConnections:
 
     def remove(self, connection: Closable) -> None:
         """Forget a connection that is closing."""
-        self.open.discard(connection)
+        self.open.pop(connection, None)
         self.changed.discard(connection)
         self._idle.discard(connection)
 

@@ -83,7 +83,7 @@ class NativeServer:
         self._agent_apis = agent_apis
         self._host = host
         self._port = port
-        self._connections: set[NativeConnection] = set()
+        self._connections: dict[NativeConnection, None] = {}
         self._all_left = asyncio.Event()
         self._to_notify: list[NativeConnection] = []
         """The connections that have yet to be asked to move to another node."""
@@ -205,14 +205,14 @@ class NativeServer:
             self._native_port.close()
 
     def _entered(self, connection: NativeConnection) -> None:
-        self._connections.add(connection)
+        self._connections[connection] = None
         self._all_left.clear()
         # This connection was accepted just before the port closed, so shutdown has missed it.
         if self._has_stopped:
             connection.abort()
 
     def _left(self, connection: NativeConnection) -> None:
-        self._connections.discard(connection)
+        self._connections.pop(connection, None)
         self._send_going(1)
         if not self._connections:
             self._all_left.set()
