@@ -11,7 +11,11 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-pytest_plugins = ["tests.support.async_runner", "tests.support.network_guard.plugin"]
+pytest_plugins = [
+    "tests.support.async_runner",
+    "tests.support.network_guard.plugin",
+    "tests.virtual.plugin",
+]
 
 LONGEST = "interop/dns/test_outage.py"
 """This test waits for two minutes, so it starts first and overlaps with the others."""
@@ -54,6 +58,10 @@ os.environ.pop("WAYPOST_NAMESPACE", None)
 @pytest.fixture(autouse=True)  # Any test can then parametrize it without requesting it.
 def loop_factory(request: pytest.FixtureRequest) -> Callable[[], asyncio.AbstractEventLoop]:
     """Choose the event loop of an async test."""
+    if request.node.get_closest_marker("virtual_time"):
+        from tests.virtual.plugin import new_virtual_loop
+
+        return lambda: new_virtual_loop(request.node)
     if _entry_for(request.path, ON_SERVER_LOOP):
         from waypost._server.runtime.event_loop import new_event_loop
 

@@ -21,6 +21,8 @@ import pytest
 # pytest-timeout raises from a signal handler, and a loop may swallow that exception. Canceling
 # the test earlier shows the await that hangs, and leaves time for the teardown.
 TIMEOUT_FRACTION = 0.9
+# Longer than any scenario, and short enough for an idle cluster to reach within a few real minutes.
+VIRTUAL_TIMEOUT_S = 2 * 3600
 # Closing a connection ends its tasks only a few loop iterations later. Only leaks wait this long.
 TASK_EXIT_TIMEOUT_S = 2
 
@@ -83,14 +85,17 @@ def _run(request: pytest.FixtureRequest, awaitable: Awaitable[Any]) -> Any:
 @pytest.hookimpl(tryfirst=True)
 def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> None:
     """Record the timeout that pytest-timeout has chosen for the test."""
-    item.stash[_timeout_key] = settings.timeout * TIMEOUT_FRACTION
+    is_virtual = item.get_closest_marker("virtual_time")
+    item.stash[_timeout_key] = (
+        VIRTUAL_TIMEOUT_S if is_virtual else settings.timeout * TIMEOUT_FRACTION
+    )
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(
     fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest
 ) -> Generator[None, Any, Any]:
-    """Run an async generator fixture on the test's loop."""
+    """Run an async fixture on the test's loop."""
     fixture = fixturedef.func
 
     def blocking(**arguments: Any) -> Iterator[Any]:
@@ -101,6 +106,8 @@ def pytest_fixture_setup(
     with pytest.MonkeyPatch.context() as patch:
         if inspect.isasyncgenfunction(fixture):
             patch.setattr(fixturedef, "func", blocking)
+        elif inspect.iscoroutinefunction(fixture):
+            patch.setattr(fixturedef, "func", lambda **named: _run(request, fixture(**named)))
         return (yield)
 
 

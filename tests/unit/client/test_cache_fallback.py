@@ -1,6 +1,7 @@
 """A consumer uses its disk cache promptly if the nodes are silent, and only then."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -14,7 +15,6 @@ from msgspec.structs import replace
 from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, connect_here, scripted
 from tests.support.tcp import tcp_server
-from tests.support.virtual_time import now_s, on_virtual_time
 from tests.unit.client.records import record
 from waypost import Balancer
 from waypost._client.connect import connect
@@ -73,7 +73,7 @@ async def provider() -> AsyncIterator[int]:
         yield port
 
 
-@on_virtual_time
+@pytest.mark.virtual_time
 @BOTH_LOOKUPS
 async def test_cache_is_used_within_a_second_if_all_nodes_are_silent(
     tmp_path: Path, watches: bool
@@ -82,13 +82,13 @@ async def test_cache_is_used_within_a_second_if_all_nodes_are_silent(
         first.is_silent = second.is_silent = True
         address = await fill_cache(tmp_path, [first, second], [record("old")])
         async with connect_here(address, cache_dir=tmp_path) as registry:
-            began_s = now_s()
+            began_s = time.monotonic()
 
             assert await source_of_lookup(registry, watches=watches) == "disk"
-            assert now_s() - began_s < 1
+            assert time.monotonic() - began_s < 1
 
 
-@on_virtual_time
+@pytest.mark.virtual_time
 @BOTH_LOOKUPS
 @pytest.mark.parametrize("sends_last_frame", [False, True])
 async def test_cache_is_used_within_a_second_if_the_connected_node_is_silent(
@@ -98,15 +98,15 @@ async def test_cache_is_used_within_a_second_if_the_connected_node_is_silent(
         address = await fill_cache(tmp_path, [node], [record("old")])
         async with connect_here(address, cache_dir=tmp_path) as registry:
             await core_of(registry).channel.connected()
-            node.is_silent, began_s = True, now_s()
+            node.is_silent, began_s = True, time.monotonic()
             if sends_last_frame:
                 asyncio.get_running_loop().call_later(0.1, node.peer.send, wire.PONG, 0, 0)
 
             assert await source_of_lookup(registry, watches=watches) == "disk"
-            assert now_s() - began_s < 1
+            assert time.monotonic() - began_s < 1
 
 
-@on_virtual_time
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("is_fresh", [False, True])
 async def test_resolve_waits_for_a_slow_node_if_it_cannot_use_the_cache(
     tmp_path: Path, is_fresh: bool
@@ -122,7 +122,7 @@ async def test_resolve_waits_for_a_slow_node_if_it_cannot_use_the_cache(
             assert result.source == "follower"
 
 
-@on_virtual_time
+@pytest.mark.virtual_time
 @pytest.mark.parametrize("is_connected", [False, True])
 async def test_cached_last_resort_is_picked_within_a_second(
     tmp_path: Path, is_connected: bool
@@ -137,14 +137,14 @@ async def test_cached_last_resort_is_picked_within_a_second(
         async with connect_here(str(node.address), cache_dir=tmp_path) as registry:
             if is_connected:
                 await core_of(registry).channel.connected()
-            node.is_silent, began_s = True, now_s()
+            node.is_silent, began_s = True, time.monotonic()
 
             async with registry.service("orders").call() as instance:
                 assert instance.id == "old"
-            assert now_s() - began_s < 1
+            assert time.monotonic() - began_s < 1
 
 
-@on_virtual_time
+@pytest.mark.virtual_time
 @BOTH_LOOKUPS
 async def test_one_silent_node_does_not_cause_use_of_the_cache(
     tmp_path: Path, watches: bool
@@ -161,7 +161,7 @@ async def test_one_silent_node_does_not_cause_use_of_the_cache(
             assert await source_of_lookup(registry, watches=watches) == "follower"
 
 
-@on_virtual_time
+@pytest.mark.virtual_time
 @BOTH_LOOKUPS
 async def test_empty_cache_entry_does_not_replace_a_slow_node(
     tmp_path: Path, watches: bool

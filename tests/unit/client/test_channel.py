@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import pairwise
@@ -10,7 +11,6 @@ import pytest
 
 from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, attaches, registers_all, scripted
-from tests.support.virtual_time import now_s, on_virtual_time
 from tests.support.waiting import wait_until
 from waypost._client.backoff import Backoff
 from waypost._client.channel import RETIRE_S, Channel
@@ -21,7 +21,7 @@ from waypost._protocol.addresses import Address
 from waypost._protocol.frames import encode_frame
 from waypost.errors import Unavailable
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 class RecordingListener:
@@ -80,12 +80,12 @@ async def test_silent_node_is_skipped_after_the_connect_timeout() -> None:
         nodes[0].is_silent = True
 
     async with scenario(2, first_is_silent) as (channel, _, nodes):
-        began = now_s()
+        began = time.monotonic()
 
         connection = await channel.connected()
 
         assert connection.address == nodes[1].address
-        assert now_s() - began == pytest.approx(0.2)
+        assert time.monotonic() - began == pytest.approx(0.2)
 
 
 async def test_failover_from_a_silent_node_precedes_its_deadline() -> None:
@@ -196,7 +196,7 @@ async def test_searches_back_off_while_no_node_has_a_leader(
     times: list[float] = []
 
     def welcome(peer: Peer, frame_id: int, body: bytes) -> None:
-        times.append(now_s())
+        times.append(time.monotonic())
         ScriptedNode.welcome(peer, frame_id, body)
 
     def without_a_leader(nodes: list[ScriptedNode]) -> None:

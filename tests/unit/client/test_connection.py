@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, scripted
-from tests.support.virtual_time import on_virtual_time, stall
+from tests.virtual.world import stall
 from waypost._client import host_names
 from waypost._client.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
 from waypost._protocol import wire
@@ -17,7 +17,7 @@ from waypost._protocol.addresses import Address
 from waypost._protocol.frames import encode_frame
 from waypost.errors import Invalid, Overloaded, Superseded, Unavailable, WaypostError
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 @asynccontextmanager

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import time
 
 import pytest
 
@@ -11,16 +12,16 @@ from tests.support.scripted_node import (
     client_and_node,
     registers_all,
 )
-from tests.support.virtual_time import now_s, on_virtual_time, stall
 from tests.support.waiting import wait_until
 from tests.unit.client.records import change, record
+from tests.virtual.world import stall
 from waypost._client import live_views
 from waypost._client.consumer_name import own_name
 from waypost._protocol import wire
 from waypost.errors import Invalid, NoInstance
 from waypost.model import Change
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 def kind_and_id(changes: Change) -> tuple[str, str]:
@@ -309,7 +310,7 @@ async def test_slow_refreshes_are_throttled() -> None:
             stall(0.002)
 
         registry._views.follow("orders").refreshes.append(refresh_slowly)
-        began = now_s()
+        began = time.monotonic()
         for revision in range(2, 202):
             updated = record("o1", port=revision, revision=revision)
             node.peer.send(
@@ -321,7 +322,7 @@ async def test_slow_refreshes_are_throttled() -> None:
             assert connection is not None
             await connection.fence()
             await asyncio.sleep(0.001)
-        took = now_s() - began
+        took = time.monotonic() - began
         await node.confirmed(watch_id, 201)
 
         assert 2 < len(refreshed) <= took / 0.02 + 2

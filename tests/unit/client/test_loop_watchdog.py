@@ -6,10 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.virtual_time import on_virtual_time
 from waypost._client.loop_watchdog import MISSED_PINGS_MAX, PING_INTERVAL_S, LoopWatchdog
 
-pytestmark = [on_virtual_time, pytest.mark.timeout(600)]  # The timeout counts virtual time too.
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_blocked_loop_is_reported_until_it_runs_again() -> None:

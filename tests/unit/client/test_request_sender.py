@@ -1,19 +1,19 @@
 """Tests for retrying requests on the same node or on another node."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
 from tests.support.scripted_node import Peer, ScriptedNode, connect_here, registers_all, scripted
-from tests.support.virtual_time import now_s, on_virtual_time
 from waypost._client.registry import Registry
 from waypost._client.request_sender import TOKENS_MAX
 from waypost._protocol import wire
 from waypost.errors import Invalid, Overloaded, TimedOut, Unavailable
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 @asynccontextmanager
@@ -125,13 +125,13 @@ async def test_retry_after_beyond_the_timeout_fails_immediately() -> None:
 
     async with scenario() as (registry, node, _):
         node.responders[wire.LIST] = overloaded
-        began = now_s()
+        began = time.monotonic()
 
         with pytest.raises(Overloaded) as caught:
             await registry.services()
 
         assert caught.value.retry_after == 30
-        assert now_s() == began
+        assert time.monotonic() == began
 
 
 async def test_invalid_request_is_not_retried() -> None:

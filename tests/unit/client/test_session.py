@@ -17,14 +17,13 @@ from tests.support.scripted_node import (
     registers_all,
     scripted,
 )
-from tests.support.virtual_time import on_virtual_time
 from tests.support.waiting import wait_until
 from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Refused, Register
 from waypost.errors import Invalid, Overloaded, TimedOut
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 @asynccontextmanager

@@ -14,14 +14,13 @@ from tests.support.scripted_node import (
     registers_all,
     scripted,
 )
-from tests.support.virtual_time import on_virtual_time
 from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Refused
 from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import Overloaded, ProtocolViolation, TimedOut, Unavailable, UnknownInstance
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 @asynccontextmanager

@@ -1,17 +1,17 @@
 """Tests for batching linearizable reads into rounds, using a log that the test controls."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.support.virtual_time import now_s, on_virtual_time
 from tests.support.waiting import wait_until
 from waypost._server.registry.reads.linearizable import BARRIER_TIMEOUT_S, LinearizableReads
 from waypost.errors import ProtocolViolation, Unavailable
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 @asynccontextmanager
@@ -98,18 +98,18 @@ async def test_canceled_read_does_not_affect_other_reads() -> None:
 
 async def test_each_read_times_out_at_its_own_deadline() -> None:
     async with scenario() as (rounds, requests):
-        began_s = now_s()
+        began_s = time.monotonic()
         first = await start_read(rounds)
         await asyncio.sleep(3)
         second = await start_read(rounds)
 
         with pytest.raises(Unavailable, match="No quorum"):
             await first
-        assert now_s() - began_s == pytest.approx(BARRIER_TIMEOUT_S)
+        assert time.monotonic() - began_s == pytest.approx(BARRIER_TIMEOUT_S)
         assert not second.done()
         with pytest.raises(Unavailable, match="No quorum"):
             await second
-        assert now_s() - began_s == pytest.approx(3 + BARRIER_TIMEOUT_S)
+        assert time.monotonic() - began_s == pytest.approx(3 + BARRIER_TIMEOUT_S)
         assert requests == [-1]
 
 

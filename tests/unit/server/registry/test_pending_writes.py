@@ -4,12 +4,11 @@ import asyncio
 
 import pytest
 
-from tests.support.virtual_time import on_virtual_time
 from waypost._protocol.wire import Outcomes
 from waypost._server.registry.writes import pending
 from waypost.errors import TimedOut
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 def expect(writes: pending.AwaitedWrites) -> tuple[int, asyncio.Future[Outcomes]]:

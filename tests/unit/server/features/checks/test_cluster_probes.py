@@ -6,7 +6,6 @@ from typing import Any, cast
 
 import pytest
 
-from tests.support.virtual_time import now_ns, on_virtual_time
 from tests.support.waiting import wait_until
 from waypost._protocol.commands import PutCheck
 from waypost._protocol.health_checks import Check
@@ -21,7 +20,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unavailable
 from waypost.model import Instance
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 CHECK = Check("tcp", kind="tcp", target="192.0.2.1:80", interval_ms=1_000, down_after=1)
 KEY = ("orders", "o-1", "", "tcp")
@@ -95,7 +94,7 @@ class TwoMembers:
 async def members(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TwoMembers]:
     monkeypatch.setattr(runner_module, "next_s", lambda check, fraction: 0.06)
     monkeypatch.setattr(runner_module, "TICK_S", 0.01)
-    node = await open_node(NodeConfig(), clock=now_ns, on_fatal=lambda error: None)
+    node = await open_node(NodeConfig(), on_fatal=lambda error: None)
     members, registry = TwoMembers(node), NodeRegistry(node)
     monkeypatch.setattr(node.freshness, "is_cut_off", lambda: members.is_cut_off)
     members.runner.start()

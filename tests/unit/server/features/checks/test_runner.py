@@ -6,6 +6,7 @@ probe's timeout, the allowed addresses and the HTTP parser are real.
 
 import asyncio
 import errno
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -13,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.virtual_time import now_ns, now_s, on_virtual_time
 from tests.support.waiting import wait_until
 from waypost._protocol.commands import Command, OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.health_checks import Check, CheckState
@@ -34,7 +34,7 @@ from waypost._server.transport.dialer import Dialer
 from waypost.errors import Overloaded
 from waypost.model import Instance, Record
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 HANG_S = 1_000_000
 """A response delay that outlasts every timeout."""
@@ -58,7 +58,7 @@ class Target:
     async def respond(self, check: Check) -> ProbeResult:
         if not self.is_listening:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-        self.requests_s.append(now_s())
+        self.requests_s.append(time.monotonic())
         await asyncio.sleep(self.delay_s)
         reader = HttpResponseReader(check)
         return reader.feed(f"HTTP/1.0 {self.status}\r\n\r\n{self.body}".encode()) or reader.end()
@@ -83,7 +83,7 @@ class RunnerHarness:
         node.observers.on_applied.append(self._record_change)
 
     def _record_change(self, *_: object) -> None:
-        self._changed_s = now_s()
+        self._changed_s = time.monotonic()
 
     def target(self, **fields: Any) -> Target:
         self._targets.append(Target(len(self._targets) + 1, **fields))
@@ -115,7 +115,7 @@ class RunnerHarness:
 
     async def wait_for_health(self, health: str, instance_id: str = "o-1") -> float:
         """Wait for an instance's health, and return the seconds until the latest write."""
-        began_s = now_s()
+        began_s = time.monotonic()
         await wait_until(
             lambda: self.record(instance_id).health == health, f"{instance_id} is {health}"
         )
@@ -136,7 +136,7 @@ class RunnerHarness:
 
 @pytest.fixture
 async def harness(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RunnerHarness]:
-    node = await open_node(NodeConfig(), clock=now_ns, on_fatal=lambda error: None)
+    node = await open_node(NodeConfig(), on_fatal=lambda error: None)
     harness = RunnerHarness(node)
     monkeypatch.setattr(probe, "_exchange", harness.exchange)
     # The pause between scans otherwise depends on the real duration of the last scan.
@@ -480,7 +480,7 @@ async def test_check_of_a_forbidden_address_is_critical(harness: RunnerHarness) 
 
 
 async def test_instance_that_stays_critical_is_deregistered(harness: RunnerHarness) -> None:
-    check, began_s = Check("m", kind="manual", deregister_after_ms=1_000), now_s()
+    check, began_s = Check("m", kind="manual", deregister_after_ms=1_000), time.monotonic()
     for name in ("o-1", "o-2"):
         await harness.register(name)
         await harness.put(check, name, status="critical")
@@ -488,7 +488,7 @@ async def test_instance_that_stays_critical_is_deregistered(harness: RunnerHarne
 
     await harness.wait_for_removal("o-1")
 
-    assert 1 <= now_s() - began_s < 1.1
+    assert 1 <= time.monotonic() - began_s < 1.1
     assert harness.record("o-2").health == "passing"
 
 

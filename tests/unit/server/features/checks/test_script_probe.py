@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import is_alive
-from tests.support.virtual_time import on_virtual_time, stall
 from tests.support.waiting import wait_until
+from tests.virtual.world import stall
 from waypost._protocol.health_checks import Check
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -60,7 +60,7 @@ async def test_script_gets_no_stdin_and_no_credentials(
     assert "HERE=too" in (await run_script("env")).output
 
 
-@on_virtual_time
+@pytest.mark.virtual_time
 async def test_timeout_kills_the_script_and_its_children(tmp_path: Path) -> None:
     (pids := tmp_path / "pids").touch()
     code = f"echo begun; sleep 100 & echo $! >> {pids}; echo $$ >> {pids}; wait"

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from tests.support.virtual_time import now_ns, on_virtual_time
 from waypost._protocol.commands import OpenLockSession, PutCheck
 from waypost._protocol.health_checks import ALIVE, Check
 from waypost._protocol.wire import AgentReport
@@ -27,7 +26,7 @@ from waypost._server.registry.sessions import eviction_pause
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance, is_pickable, resolvable
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 
 class Machines:
@@ -88,7 +87,7 @@ class Machines:
 @pytest.fixture
 async def machines(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machines]:
     monkeypatch.setattr("waypost._server.features.checks.runner.SCAN_SHARE", 0)
-    machines = Machines(await open_node(NodeConfig(), clock=now_ns, on_fatal=lambda error: None))
+    machines = Machines(await open_node(NodeConfig(), on_fatal=lambda error: None))
     machines.runner.start()
     try:
         yield machines

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.virtual_time import now_ns, on_virtual_time
 from waypost._protocol.commands import OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.health_checks import Check
 from waypost._protocol.routing import RoutingRule
@@ -26,7 +25,7 @@ from waypost._server.registry.sessions import eviction_pause
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance, resolvable
 
-pytestmark = on_virtual_time
+pytestmark = pytest.mark.virtual_time
 
 ALL = ["1", "2", "3"]
 DETECTION_S = 20
@@ -88,7 +87,7 @@ class Targets:
 
 @pytest.fixture
 async def targets(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Targets]:
-    node = await open_node(NodeConfig(), clock=now_ns, on_fatal=lambda error: None)
+    node = await open_node(NodeConfig(), on_fatal=lambda error: None)
     targets, runner = Targets(node), CheckRunner(node, NoPeers(), probe.Probes(Dialer()))
     monkeypatch.setattr(probe, "_exchange", targets.exchange)
     monkeypatch.setattr("waypost._server.features.checks.runner.SCAN_SHARE", 0)

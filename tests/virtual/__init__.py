@@ -1,0 +1,18 @@
+"""Run real nodes, agents and clients on virtual time. design/virtual-time.md is the guide.
+
+Each module imports only the ones above it:
+
+- ``clocks``: makes the ``time`` module follow the virtual process that is running.
+- ``network``: machines, links, and TCP and UDP sockets in memory.
+- ``patches``: replaces the other sources of chance, such as threads and random numbers.
+- ``world``: the clock, the processes and their event loops.
+- ``programs``: the programs of a node, an agent, a provider and a consumer.
+- ``deployment``: the operations from which a scenario is written.
+- ``verdict``: compares the consumers with the control.
+- ``steps`` and ``search``: generate scenarios, and shrink those that fail.
+- ``plugin``: the connection to pytest.
+"""
+
+from tests.virtual import clocks
+
+clocks.install()

@@ -1,0 +1,42 @@
+"""Pytest plugin for the tests that are marked ``virtual_time``."""
+
+import asyncio
+import shlex
+from collections.abc import Generator
+from typing import Any, Final
+
+import pytest
+
+_WORLD: Final = pytest.StashKey[Any]()
+_TIMELINE_LINES: Final = 300
+"""A failure shows this many of the last lines, which usually cover several minutes."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--seed", type=int, default=1, help="the seed of the tests on virtual time")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "virtual_time: runs an async test in tests/virtual")
+
+
+def new_virtual_loop(item: pytest.Item) -> asyncio.AbstractEventLoop:
+    """Create a world for a test, and return its main loop."""
+    from tests.virtual.world import World  # It imports the server, which some tests lack.
+
+    item.stash[_WORLD] = World(item.config.option.seed)
+    return item.stash[_WORLD].main
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+    """Add the timeline to a failure, and the command that repeats it."""
+    report = yield
+    if world := item.stash.get(_WORLD, None):
+        if report.failed:
+            command = f".venv/bin/pytest --seed {world.seed} {shlex.quote(item.nodeid)}"
+            lines = *world.timeline[-_TIMELINE_LINES:], f"To repeat this run: {command}"
+            report.sections.append((f"Timeline {report.when}", "\n".join(lines)))
+        if report.when == "teardown":
+            del item.stash[_WORLD]
+    return report
