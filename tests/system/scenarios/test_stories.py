@@ -1,0 +1,64 @@
+"""Ordinary operations and outages, with Python, Consul and DNS consumers."""
+
+import pytest
+
+from tests.virtual.deployment import Deployment, advance
+from tests.virtual.programs import Issuer
+from tests.virtual.verdict import verify
+
+pytestmark = pytest.mark.virtual_time
+
+
+@pytest.mark.parametrize("api", ["python", "consul"])
+async def test_rolling_update_of_one_replica_loses_no_call(
+    deployment: Deployment, api: str
+) -> None:
+    await deployment.start_cluster()
+    await deployment.deploy("orders", "1", api=api)
+    consumers = await deployment.start_consumers("orders")
+    for consumer in consumers:
+        consumer.calls_per_s = 10
+    await advance(5)
+
+    (new,) = await deployment.deploy("orders", "2")
+
+    await verify(deployment)
+    assert {each.calls[-1].provider for each in consumers} == {new.name}
+
+
+async def test_consumers_survive_ten_minutes_without_the_registry(deployment: Deployment) -> None:
+    await deployment.start_cluster()
+    await deployment.deploy("orders", replicas=2)
+    python, *_ = await deployment.start_consumers("orders")
+
+    with deployment.powered_off(*deployment.nodes):
+        await advance(minutes=5)
+        await deployment.restart(python)
+        await advance(minutes=5)
+    await advance(30)
+
+    await verify(deployment)
+
+
+async def test_providers_that_are_cut_off_together_keep_their_calls(deployment: Deployment) -> None:
+    await deployment.start_cluster("a")
+    providers = await deployment.deploy("orders", replicas=2)
+    await deployment.start_consumers("orders")
+
+    with deployment.cut_off(*providers):
+        await advance(minutes=4)
+        assert not deployment.leader.instances("orders")
+
+    await verify(deployment)
+
+
+async def test_expired_logins_lose_no_call(deployment: Deployment) -> None:
+    await deployment.start_cluster("a", logins=True)
+    await deployment.deploy("orders")
+    await deployment.start_consumers("orders")
+
+    with deployment.killed(*deployment.of(Issuer)):
+        await advance(minutes=4)
+        assert not deployment.leader.instances("orders")
+
+    await verify(deployment)

@@ -1,0 +1,65 @@
+"""Each rule of the verdict can fail. One node is enough for that, and is cheap."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import waypost
+from tests.virtual.deployment import Deployment, advance
+from tests.virtual.programs import PythonConsumer
+from tests.virtual.verdict import judge
+from waypost._protocol.wire import Drained
+
+pytestmark = pytest.mark.virtual_time
+
+
+@pytest.fixture
+async def deployment(tmp_path: Path) -> Deployment:
+    deployment = Deployment(tmp_path)
+    await deployment.start_cluster("a")
+    await deployment.deploy("orders")
+    await deployment.start_consumers("orders")
+    return deployment
+
+
+async def broken_rules(deployment: Deployment) -> set[str]:
+    return {each.rule for each in await judge(deployment, heal_s=20) if not each.limit}
+
+
+async def test_failures_that_the_control_shares_are_accepted(deployment: Deployment) -> None:
+    with deployment.killed(*deployment.providers("orders")):
+        await advance(10)
+
+    assert await broken_rules(deployment) == set()
+    assert any(call.error for call in deployment.of(PythonConsumer)[0].calls)
+
+
+async def test_lost_instance_is_found(deployment: Deployment) -> None:
+    (provider,) = deployment.providers("orders")
+    operator = deployment.operator_at(deployment.leader)
+    async with waypost.connect(operator, cache_dir=None) as registry:
+        await registry.drain("orders", provider.registration.instance.id)
+
+    assert await broken_rules(deployment) == {"worse than the control", "not healed"}
+
+
+async def test_drain_that_a_consumer_has_missed_is_found(deployment: Deployment) -> None:
+    (provider,) = deployment.providers("orders")
+    provider.on_drained(provider, Drained(revision=1, watchers=1, unseen=0, unreached=()))
+
+    assert await broken_rules(deployment) == {"false drain"}
+
+
+async def test_request_that_fails_without_a_known_fault_is_found(deployment: Deployment) -> None:
+    link = deployment.world.network.cut(["test"], ["a"], rejects=True)
+    asyncio.get_running_loop().call_later(1, link.repair)
+    await deployment.apply()
+
+    assert await broken_rules(deployment) == {"failed request"}
+
+
+async def test_unhandled_exception_is_found(deployment: Deployment) -> None:
+    deployment.leader.process.call_soon_threadsafe(lambda: 1 / 0)
+
+    assert await broken_rules(deployment) == {"exception"}

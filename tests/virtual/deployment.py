@@ -1,0 +1,413 @@
+"""A secured cluster with its services, and the operations and faults of a scenario.
+
+::
+
+    await deployment.start_cluster()
+    providers = await deployment.deploy("orders", replicas=2)
+    await deployment.start_consumers("orders")
+    with deployment.cut_off(*providers):
+        await advance(minutes=4)
+    await verify(deployment)
+"""
+
+import asyncio
+import itertools
+import math
+import secrets
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Literal, NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from tests.support.waiting import wait_until
+from tests.virtual.programs import (
+    LOGIN_S,
+    Agent,
+    ConsulConsumer,
+    ConsulProvider,
+    Consumer,
+    DnsConsumer,
+    Issuer,
+    Node,
+    Program,
+    Provider,
+    PythonConsumer,
+    PythonProvider,
+)
+from tests.virtual.world import current_world
+from waypost._client.admin import request_access, request_cluster, request_configuration
+from waypost._protocol.commands import Apply
+from waypost._protocol.configuration import ConfigurationRequest
+from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.wire import AccessRequest, ClusterRequest, Drained
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.pki.operator_token import operator_token
+from waypost.errors import WaypostError
+
+P = TypeVar("P", bound=Program)
+_Send = Callable[[str, Any], Awaitable[object]]
+FaultKind = Literal["restart", "kill", "power", "pause", "cut", "slow"]
+
+_READY_S: Final = 600.0
+"""How long a program may take to become ready. Kubernetes gives a deploy the same time."""
+_OVERLAP_MS: Final = 3_600_000
+"""How long a rotated token stays valid. Scenarios are shorter."""
+_APPS: Final = "apps"
+"""The identity of the agents' default token."""
+
+
+async def advance(seconds: float = 0, *, minutes: float = 0) -> None:
+    """Let virtual time pass."""
+    await asyncio.sleep(seconds + 60 * minutes)
+
+
+@dataclass
+class Fault:
+    """A period in which some programs were down or had no good link to the nodes."""
+
+    kind: FaultKind
+    programs: Sequence[Program]
+    began_s: float
+    ended_s: float = math.inf
+
+    def stops(self, program: Program) -> bool:
+        return program in self.programs and self.kind not in ("cut", "slow")
+
+
+class FailedRequest(NamedTuple):
+    """An attempt of the operator to change the registry."""
+
+    node: Node
+    began_s: float
+    ended_s: float
+    error: WaypostError
+
+
+class Deployment:
+    """Plays the operator and the platform, and records the faults for the verdict."""
+
+    def __init__(self, directory: Path) -> None:
+        self.world, self._directory = current_world(), directory
+        self.programs: list[Program] = []
+        """The programs that should be running."""
+        self.all_providers: list[Provider] = []
+        """Every provider so far, including the removed ones."""
+        self.faults: list[Fault] = []
+        self.failed_requests: list[FailedRequest] = []
+        self.false_drains: list[str] = []
+        self.rotations_s: list[float] = []
+        """When the agents' default token was replaced."""
+        self._tokens: dict[str, str] = {}
+        self._unrotated: list[str] = []
+        self._apis: dict[str, str] = {}
+        self._numbers = itertools.count(1)
+
+    def of(self, kind: type[P]) -> list[P]:
+        return [each for each in self.programs if isinstance(each, kind)]
+
+    @property
+    def nodes(self) -> list[Node]:
+        return self.of(Node)
+
+    @property
+    def leader(self) -> Node:
+        """The node that most nodes follow, or the first one during an election."""
+        names = [each.server.node.leader for each in self.nodes if each.is_ready]
+        return max(self.nodes, key=lambda node: names.count(node.name))
+
+    @property
+    def followers(self) -> list[Node]:
+        return [each for each in self.nodes if each is not self.leader]
+
+    def providers(self, service: str) -> list[Provider]:
+        return [each for each in self.of(Provider) if each.service == service]
+
+    # Operations
+
+    async def start_cluster(
+        self, names: Sequence[str] = "abc", *, engine: str = "raft", logins: bool = False
+    ) -> None:
+        """Start secured nodes. With ``logins``, Python clients use JWTs instead of tokens."""
+        secret = self._write("secret", secrets.token_hex())
+        nodes = [Node(name) for name in names]
+        for node in nodes:
+            node.config = NodeConfig(
+                name=node.name,
+                address=node.address,
+                data_dir=str(self._directory / node.name),
+                initial_cluster={each.name: each.address for each in nodes},
+                engine=engine,
+                secret_file=str(secret),
+                must_be_secured=True,
+            )
+        await self._start(*nodes)
+        self._engine, self._fingerprint = engine, nodes[0].server.node.fingerprint
+        await self._allow(_APPS, Grants(register=("*",), resolve=("*",)))
+        self._write(_APPS, self._tokens[_APPS])
+        if logins:
+            await self._start(Issuer(self._directory))
+            await self.apply()
+
+    async def deploy(
+        self,
+        service: str,
+        version: str = "1",
+        *,
+        replicas: int = 0,
+        api: Literal["python", "consul"] = "python",
+    ) -> list[Provider]:
+        """Start a service, or replace its providers one by one as a rolling update does.
+
+        Args:
+            service: The name of the service.
+            version: The version of the new providers.
+            replicas: The number of providers. By default it stays the same, or is one at first.
+            api: How the providers register. The first deploy of a service decides this.
+
+        Returns:
+            The new providers.
+        """
+        self._apis.setdefault(service, api)
+        for old in self.providers(service):
+            await self._add_provider(service, version)
+            await self.remove(old)
+        return await self.scale(service, replicas or len(self.providers(service)) or 1, version)
+
+    async def scale(self, service: str, replicas: int, version: str = "") -> list[Provider]:
+        """Start or stop providers until there are ``replicas``, and return them."""
+        while len(providers := self.providers(service)) != replicas:
+            if len(providers) < replicas:
+                await self._add_provider(service, version or providers[-1].version)
+            else:
+                await self.remove(providers[0])
+        return providers
+
+    async def remove(self, provider: Provider) -> None:
+        """Stop a provider gracefully. If it is down, wait until it can deregister."""
+        await wait_until(lambda: not self.is_down(provider), timeout_s=_READY_S)
+        self.programs.remove(provider)
+        await provider.process.terminate()
+        provider.removed_s = self.world.elapsed_s
+
+    async def start_consumers(self, *services: str) -> list[Consumer]:
+        """Start and return a Python, a Consul and a DNS consumer. The last two share an agent."""
+        number = next(self._numbers)
+        python = PythonConsumer(f"python-{number}", "", services)
+        python.registry = await self._credential("shop")
+        python.cache_dir = self._directory / python.name
+        await self._start_agent(machine := f"edge-{number}")
+        consul = ConsulConsumer(f"consul-{number}", machine, services)
+        consumers = [python, consul, DnsConsumer(f"dns-{number}", machine, services)]
+        await self._start(*consumers)
+        return consumers
+
+    async def restart(self, program: Program) -> None:
+        """Stop a program gracefully, and start it again."""
+        with self._fault("restart", [program]):
+            await program.process.terminate()
+        program.launch()
+        await self._ready(program)
+
+    async def rotate_tokens(self) -> None:
+        """Rotate the agents' default token, and the first token of each Python application.
+
+        A Python client uses its new token from its next start. Repeated rotations before that
+        would end its old token early, because an identity has only a few tokens.
+        """
+        names, self._unrotated = [*self._unrotated, _APPS], []
+        for name in names:
+            await self._set_token(AccessRequest("rotate", name, ms=_OVERLAP_MS))
+        self._write(_APPS, self._tokens[_APPS])
+        self.rotations_s.append(self.world.elapsed_s)
+
+    async def rotate_secret(self) -> None:
+        """Try to begin a rotation of the cluster secret. The clients keep the old fingerprint."""
+        await self._attempt(request_access, AccessRequest("rotate-secret"))
+
+    async def switch_engine(self) -> None:
+        """Try to switch between Raft and Multi-Paxos."""
+        self._engine = "paxos" if self._engine == "raft" else "raft"
+        await self._attempt(request_cluster, ClusterRequest("switch", engine=self._engine))
+
+    async def apply(self) -> None:
+        """Declare the services, and give the trust rule a grant that no client needs."""
+        grants = Grants(("{name}",), ("*",), keys_read=(f"unused-{next(self._numbers)}/",))
+        claims = (("sub", "{name}"),)
+        rule = TrustRule("login", Issuer.URL, Issuer.AUDIENCE, claims, grants, LOGIN_S * 1000)
+        trust = {}
+        for issuer in self.of(Issuer):
+            trust[rule.name] = replace(rule, jwks_file=str(issuer.keys_file))
+        services = dict.fromkeys(self._apis, DeclaredService())
+        request = ConfigurationRequest("apply", Apply("git", services, trust=trust, prunes=True))
+        await wait_until(lambda: self._require(request_configuration, request), timeout_s=_READY_S)
+
+    def operator_at(self, node: Node) -> str:
+        """Return the connection string that an operator has on a node's machine."""
+        state = node.server.node
+        return f"{operator_token(state.operator_keys[0])}@{node.address}#{state.fingerprint}"
+
+    # Faults, each of which lasts until the end of its ``with`` block
+
+    @contextmanager
+    def killed(self, *programs: Program) -> Iterator[None]:
+        with self._fault("kill", programs):
+            for program in programs:
+                program.process.kill()
+            yield
+            for program in programs:
+                program.launch()
+
+    @contextmanager
+    def powered_off(self, *programs: Program) -> Iterator[None]:
+        """Cut the power of the programs' machines. Their disks lose no data."""
+        with self._fault("power", programs := self.neighbors(programs)):
+            for machine in dict.fromkeys(each.machine for each in programs):
+                self.world.cut_power(machine)
+            yield
+            for program in programs:
+                program.launch()
+
+    @contextmanager
+    def paused(self, *programs: Program) -> Iterator[None]:
+        with self._fault("pause", programs):
+            for program in programs:
+                program.process.pause()
+            yield
+            for program in programs:
+                program.process.resume()
+
+    @contextmanager
+    def cut_off(self, *programs: Program, **options: Any) -> Iterator[None]:
+        """Cut the links from the programs' machines to the nodes. See ``Network.cut``."""
+        kind = "cut" if options.get("loss", 1) == 1 else "slow"
+        with self._fault(kind, self.neighbors(programs)):
+            machines = dict.fromkeys(each.machine for each in programs)
+            link = self.world.network.cut(machines, [n.machine for n in self.nodes], **options)
+            yield
+            link.repair()
+
+    def neighbors(self, programs: Sequence[Program]) -> list[Program]:
+        """Return all programs on the machines of some programs."""
+        machines = {each.machine for each in programs}
+        return [each for each in self.programs if each.machine in machines]
+
+    def is_down(self, program: Program) -> bool:
+        """Return True while a program is being restarted, or a fault has stopped it."""
+        return any(each.stops(program) and each.ended_s == math.inf for each in self.faults)
+
+    @contextmanager
+    def _fault(self, kind: FaultKind, programs: Sequence[Program]) -> Iterator[None]:
+        self.faults.append(fault := Fault(kind, programs, self.world.elapsed_s))
+        yield
+        fault.ended_s = self.world.elapsed_s
+
+    async def _start(self, *programs: Program) -> None:
+        self.programs += programs
+        for program in programs:
+            program.launch()
+        for program in programs:
+            await self._ready(program)
+
+    async def _ready(self, program: Program) -> None:
+        """Wait until a program is ready or has been removed. Fail early if it has crashed."""
+
+        def is_done() -> bool:
+            if program not in self.programs:
+                return True
+            assert program.process.is_alive or self.is_down(program), self.world.errors
+            return program.is_ready
+
+        await wait_until(is_done, f"{program} is ready", timeout_s=_READY_S)
+
+    async def _add_provider(self, service: str, version: str) -> None:
+        number = next(self._numbers)
+        name, port = f"{service}-{number}", 9000 + number
+        if self._apis[service] == "python":
+            provider = PythonProvider(name, name, service, version, port)
+            provider.registry = await self._credential(service)
+            provider.on_drained = self._check_drain
+        else:
+            provider = ConsulProvider(name, await self._free_machine(), service, version, port)
+        self.all_providers.append(provider)
+        await self._start(provider)
+        # An agent also accepts a registration during an outage, so wait as the docs advise.
+        await wait_until(
+            lambda: self.leader.is_ready and provider.address in self.leader.instances(service),
+            timeout_s=_READY_S,
+        )
+        provider.added_s = self.world.elapsed_s
+
+    def _check_drain(self, provider: PythonProvider, result: Drained) -> None:
+        """Compare a drain that claims to have reached all consumers with their actual state."""
+        self.world.note(str(result))
+        consumers = [each for each in self.of(PythonConsumer) if provider.service in each.services]
+        if result.watchers >= len(consumers) and not (result.unseen or result.unreached):
+            self.false_drains += (
+                f"{each} may still call {provider} at {self.world.elapsed_s:.3f} s."
+                for each in consumers
+                if each.is_ready and each.may_call(provider.registration.instance)
+            )
+
+    async def _free_machine(self) -> str:
+        """Return a machine that runs only an agent."""
+        for agent in self.of(Agent):
+            if self.neighbors([agent]) == [agent] and not self.is_down(agent):
+                return agent.machine
+        await self._start_agent(machine := f"host-{next(self._numbers)}")
+        return machine
+
+    async def _start_agent(self, machine: str) -> None:
+        await self._allow(name := f"agent-{machine}", Grants(agent=(machine,)))
+        registry = self._connection_string(self._tokens[name])
+        await self._start(Agent(machine, registry, self._directory / name, self._directory / _APPS))
+
+    async def _credential(self, name: str) -> Callable[[], str]:
+        """Return a function that returns an application's current connection string."""
+        if issuers := self.of(Issuer):
+            file = issuers[0].file_of(name)
+            return lambda: self._connection_string(f"jwt:{file}")
+        if name not in self._tokens:
+            await self._allow(name, Grants(register=(name,), resolve=("*",)))
+            self._unrotated.append(name)
+        return lambda: self._connection_string(self._tokens[name])
+
+    def _connection_string(self, token: str) -> str:
+        return f"{token}@{','.join(node.address for node in self.nodes)}#{self._fingerprint}"
+
+    async def _allow(self, name: str, grants: Grants) -> None:
+        await self._set_token(AccessRequest("allow", name, grants, replaces=True))
+
+    async def _set_token(self, request: AccessRequest) -> None:
+        while True:
+            token = secrets.token_hex()
+            if await self._require(request_access, replace(request, sha256=sha256_of(token))):
+                self._tokens[request.name] = token
+                return
+
+    async def _require(self, send: _Send, request: object) -> bool:
+        """Send a request that should succeed. Record a failure, and wait before returning False."""
+        if failure := await self._attempt(send, request):
+            self.failed_requests.append(failure)
+            await advance(2)
+        return not failure
+
+    async def _attempt(self, send: _Send, request: object) -> FailedRequest | None:
+        """Send a request to a random node, and return the failure, if any."""
+        ready = await wait_until(lambda: [n for n in self.nodes if n.is_ready], timeout_s=_READY_S)
+        node, began_s = self.world.main.rng.choice(ready), self.world.elapsed_s
+        try:
+            await send(self.operator_at(node), request)
+        except WaypostError as error:
+            self.world.note(f"gets {error!r} from {node}")
+            return FailedRequest(node, began_s, self.world.elapsed_s, error)
+        return None
+
+    def _write(self, name: str, text: str) -> Path:
+        (path := self._directory / name).touch(0o600)
+        path.write_text(text)
+        return path

@@ -1,0 +1,222 @@
+"""Decide whether a deployment has kept Waypost's promises.
+
+The *control* is a consumer with a fixed list of addresses. An operator edits that list for each
+deploy, but not during a fault. The list also has every provider that the compared consumer has
+reached. The deployment knows when each provider was down, so the control needs no calls of its own.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from tests.virtual.deployment import Deployment, Fault, advance
+from tests.virtual.programs import (
+    CHECK_INTERVAL_S,
+    Agent,
+    Call,
+    ConsulConsumer,
+    ConsulProvider,
+    Consumer,
+    Issuer,
+    Node,
+    Program,
+    Provider,
+    PythonConsumer,
+    PythonProvider,
+)
+
+RECOVERY_S: Final = 30.0
+"""How long a fault may have effects after its repair. It covers the clients' longest backoff."""
+_HEAL_S: Final = 120
+"""How long the deployment may take to heal, which includes TCP's longest retransmission timeout."""
+_QUIET_S: Final = 5.0
+"""How long all calls must have succeeded for the deployment to count as healed."""
+_PAUSE_S: Final = 300.0
+"""The longest eviction pause, according to docs/explanation/outages.md."""
+_ELECTION_S: Final = 10.0
+"""How long a node may need to rejoin the others after a fault."""
+_REFRESH_S: Final = 3.0
+"""An agent reads a new token and refreshes its cache within this time."""
+_START_S: Final = 1.0
+"""A program opens its ports within this time of its start."""
+
+
+class Finding(NamedTuple):
+    """A broken promise."""
+
+    rule: str
+    details: str
+    limit: str = ""
+    """The known limit that explains the finding, if any. design/virtual-time.md lists them."""
+
+    def __str__(self) -> str:
+        return f"{self.rule}: {self.details}"
+
+
+async def verify(deployment: Deployment) -> None:
+    """Wait until the deployment has healed, and fail on any finding, even with a known limit."""
+    findings = await judge(deployment)
+    assert not findings, "\n".join(map(str, findings[:10]))
+
+
+async def judge(deployment: Deployment, heal_s: int = _HEAL_S) -> list[Finding]:
+    """Wait until the deployment has healed, and return the findings of its whole life."""
+    for _ in range(heal_s):
+        await advance(1)
+        if not (defects := list(_defects(deployment))):
+            break
+    return [
+        *(Finding("exception", error) for error in deployment.world.errors),
+        *(Finding("not healed", defect) for defect in defects),
+        *_failed_requests(deployment),
+        *(Finding("false drain", each) for each in deployment.false_drains),
+        *_failed_calls(deployment),
+    ]
+
+
+def _defects(deployment: Deployment) -> Iterator[str]:
+    if unready := [each for each in deployment.programs if not each.is_ready]:
+        yield f"{unready} did not become ready."
+        return
+    for node in deployment.nodes:
+        yield from (f"Node {node} reports: {each}" for each in node.failures())
+        for service in sorted({each.service for each in deployment.all_providers}):
+            listed = node.instances(service)
+            if listed != {each.address for each in deployment.providers(service)}:
+                yield f"Node {node} lists {service} at {sorted(listed)}."
+    since_s = deployment.world.elapsed_s - _QUIET_S
+    for consumer in deployment.of(Consumer):
+        recent = [call for call in consumer.calls if call.ended_s > since_s]
+        yield from (str(call) for call in recent if call.error)
+        if {call.service for call in recent} != set(consumer.services):
+            yield f"The calls of {consumer} do not end."
+
+
+def _faults(deployment: Deployment, from_s: float, until_s: float) -> list[Fault]:
+    return [f for f in deployment.faults if f.began_s <= until_s and from_s <= f.ended_s]
+
+
+def _failed_requests(deployment: Deployment) -> Iterator[Finding]:
+    """Require that the operator's requests survive the loss of one other node."""
+    for node, began_s, ended_s, error in deployment.failed_requests:
+        faults = _faults(deployment, began_s - _ELECTION_S, ended_s)
+        lost = {each for fault in faults for each in fault.programs if isinstance(each, Node)}
+        if len(lost) < 2 and node not in lost:
+            yield Finding("failed request", f"Node {node} responded at {ended_s:.3f} s: {error!r}")
+
+
+def _failed_calls(deployment: Deployment) -> Iterator[Finding]:
+    for consumer in deployment.of(Consumer):
+        for call in consumer.calls:
+            if call.error and (working := _better_choices(deployment, call)):
+                details = f"{call}, although {working} worked."
+                yield Finding("worse than the control", details, _limit(deployment, call, working))
+
+
+def _better_choices(deployment: Deployment, call: Call) -> list[Provider]:
+    """Return the working providers of the control, unless its call could have failed too."""
+    during = _faults(deployment, call.began_s, call.ended_s)
+    if any(each.kind == "pause" and call.consumer in each.programs for each in during):
+        return []
+    edited_s = _last_edit_s(deployment, call)
+    known = [
+        each
+        for each in deployment.all_providers
+        if each.service == call.service and each.removed_s > edited_s
+    ]
+    failing = [
+        each
+        for each in known
+        if each.error_rate or each.removed_s < call.ended_s or _was_down(deployment, each, call)
+    ]
+    is_retried = isinstance(call.consumer, PythonConsumer) and call.method == "GET"
+    if len(failing) > is_retried and not call.found_none:
+        return []
+    reached = {each.provider for each in call.consumer.calls if each.ended_s < call.began_s}
+    listed = [each for each in known if each.added_s <= edited_s or each.name in reached]
+    return [each for each in listed if each not in failing]
+
+
+def _last_edit_s(deployment: Deployment, call: Call) -> float:
+    """Return the last time before a call at which no fault had any effect."""
+    edited_s = call.began_s
+    for fault in reversed(deployment.faults):
+        if fault.began_s <= edited_s <= fault.ended_s + RECOVERY_S:
+            edited_s = fault.began_s
+    return edited_s
+
+
+def _was_down(deployment: Deployment, program: Program, call: Call) -> bool:
+    faults = _faults(deployment, call.began_s - _START_S, call.ended_s)
+    return any(each.stops(program) for each in faults)
+
+
+def _limit(deployment: Deployment, call: Call, working: Sequence[Provider]) -> str:
+    """Return the name of the known limit that explains a failed call, or ""."""
+    agents = [each for each in deployment.neighbors([call.consumer]) if isinstance(each, Agent)]
+    if call.found_none and any(_was_down(deployment, each, call) for each in agents):
+        return "the consumer's agent is down"
+    outages = _outages(deployment, call, call.consumer)
+    if isinstance(call.consumer, ConsulConsumer) and call.found_none and outages:
+        since_s = outages[0].began_s - _REFRESH_S
+        if any(since_s < each < call.ended_s for each in deployment.rotations_s):
+            return "an agent gets a new default token during an outage"
+    limits = [
+        _limit_of_return(deployment, call, each) or _limit_of_silence(deployment, call, each)
+        for each in working
+    ]
+    return limits[0] if all(limits) else ""
+
+
+def _limit_of_return(deployment: Deployment, call: Call, provider: Provider) -> str:
+    """Explain why a consumer does not know that a provider is running again."""
+    faults = _faults(deployment, _last_edit_s(deployment, call), call.ended_s)
+    if not (downtimes := [each for each in faults if each.stops(provider)]):
+        return ""
+    last = downtimes[-1]
+    if isinstance(provider, ConsulProvider) and call.began_s < last.ended_s + 2 * CHECK_INTERVAL_S:
+        return "a provider has returned since its last check"
+    if any(each is not last for each in _outages(deployment, call, provider, call.consumer)):
+        return "a provider returns during an outage"
+    return ""
+
+
+def _limit_of_silence(deployment: Deployment, call: Call, provider: Provider) -> str:
+    """Explain why Consul and DNS lookups omit a provider that has lost the registry."""
+    recent = _faults(deployment, call.began_s - RECOVERY_S, call.ended_s)
+    own = [each for each in recent if _silences(each, provider)]
+    if isinstance(call.consumer, PythonConsumer) or not own:
+        return ""
+    if call.ended_s - own[0].began_s > _PAUSE_S:
+        return "a provider is silent for longer than the eviction pause"
+    replicas = [
+        each
+        for each in deployment.all_providers
+        if each.service == call.service
+        and each.added_s < call.ended_s
+        and own[0].began_s < each.removed_s
+    ]
+    histories = {tuple(_silences(fault, each) for fault in recent) for each in replicas}
+    if len(replicas) == 1 or len(histories) > 1 or own[0].kind == "slow":
+        return "a provider falls silent alone"
+    if _outages(deployment, call):
+        return "providers fall silent while a node fails"
+    return ""
+
+
+def _outages(deployment: Deployment, call: Call, *programs: Program) -> list[Fault]:
+    """Return the recent faults that can have kept one of the programs from the registry."""
+    return [
+        fault
+        for fault in _faults(deployment, call.began_s - RECOVERY_S, call.ended_s)
+        if any(isinstance(each, Node) for each in fault.programs)
+        or any(_silences(fault, each) for each in programs)
+    ]
+
+
+def _silences(fault: Fault, program: Program) -> bool:
+    """Return True if a fault can keep a program from the registry, although the nodes are up."""
+    has_login = isinstance(program, PythonProvider | PythonConsumer)
+    return any(
+        each.machine == program.machine or (has_login and isinstance(each, Issuer))
+        for each in fault.programs
+    )
