@@ -1,9 +1,9 @@
 """Search for rare bugs with long-running tests (``make prove``).
 
-The stages are mutation tests, cluster simulations, random walks of the consensus code, and a soak
-test that kills the leaders of a real cluster. Each stage gets a fixed share of the total time. A
-long run starts with new examples for the property tests and the API fuzzers. Every run also applies
-faults to the whole deployment, on Raft and on etcd.
+The stages are mutation tests, the search on virtual time, cluster simulations, random walks of the
+consensus code, and a soak test that kills the leaders of a real cluster. Each stage gets a fixed
+share of the total time. A long run starts with new examples for the property tests and the API
+fuzzers. Every run also applies faults to the whole deployment, on Raft and on etcd.
 """
 
 import argparse
@@ -27,7 +27,8 @@ class Proof(NamedTuple):
 
 
 PROOFS = (
-    Proof("mutation tests", 0.36, ["-m", "tests.mutants"], "--seconds"),
+    Proof("mutation tests", 0.26, ["-m", "tests.mutants"], "--seconds"),
+    Proof("whole system on virtual time", 0.20, ["-m", "tests.virtual"], "--seconds"),
     Proof("Raft simulation", 0.14, ["-m", "simulator", "--engine", "raft"], "--seeds"),
     Proof("Paxos simulation", 0.14, ["-m", "simulator", "--engine", "paxos"], "--seeds"),
     Proof(
@@ -45,7 +46,7 @@ PROOFS = (
     Proof("epoch random walks", 0.06, ["-m", "tests.unit.consensus.epochs.walk"], "--seconds"),
     Proof(
         "blocking query soak test",
-        0.18,
+        0.08,
         ["-m", "tests.interop.consul.soak"],
         "--seconds",
     ),

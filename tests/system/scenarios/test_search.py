@@ -1,0 +1,47 @@
+"""The search with fixed seeds. ``make prove`` tries new ones."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.paths import ROOT
+from tests.virtual import search
+from tests.virtual.deployment import Deployment
+from tests.virtual.steps import Setup, Step
+
+
+@pytest.mark.parametrize("seed", range(1, 7))
+def test_generated_scenario_keeps_the_promises(seed: int) -> None:
+    result = search.run(seed)
+
+    assert not result.unexplained, result.report()
+
+
+@pytest.mark.parametrize(
+    "seed", [7, *(pytest.param(seed, marks=pytest.mark.prove) for seed in range(8, 27))]
+)
+def test_seed_gives_the_same_events_in_another_process(seed: int) -> None:
+    command = sys.executable, "-m", "tests.virtual", "--seed", str(seed), "--count", "1"
+    env = os.environ | {"PYTHONHASHSEED": str(seed)}
+
+    output = subprocess.check_output(command, cwd=ROOT, env=env, text=True)
+
+    assert f"digest {search.run(seed).digest}" in output
+
+
+def test_failure_shrinks_to_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def crash_the_leader(deployment: Deployment) -> None:
+        deployment.leader.process.call_soon_threadsafe(lambda: 1 / 0)
+
+    steps = [Step(0.1, "rotate the tokens"), Step(0.2, "apply"), Step(0.3, "scale", "orders", 2)]
+    setup = Setup("raft", False, {"orders": 1, "web": 1})
+    monkeypatch.setattr(search, "generate", lambda _: (setup, steps))
+    monkeypatch.setattr(Deployment, "apply", crash_the_leader)
+
+    report = search.shrink(search.run(5)).report()
+
+    assert "STEP apply" in report
+    assert "ZeroDivisionError" in report
+    assert report.endswith("python -m tests.virtual --seed 5 --steps 1")

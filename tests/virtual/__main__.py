@@ -1,0 +1,63 @@
+"""Search for failures of the whole system on virtual time, or repeat one run."""
+
+import argparse
+import gc
+import itertools
+import secrets
+import sys
+import time
+from collections import Counter
+
+from tests.support.network_guard import sitecustomize as network_guard
+from tests.virtual.search import run, shrink
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.virtual", description=__doc__)
+    add = parser.add_argument
+    add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: new)")
+    limit = parser.add_mutually_exclusive_group().add_argument
+    limit("--seconds", type=float, default=60, help="how long to search (default: 60)")
+    limit("--count", type=int, help="the number of seeds to run")
+    limit("--steps", type=int, nargs="*", help="run only these steps, and print the timeline")
+    add("--keep-going", action="store_true", help="list all failures instead of shrinking one")
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Return 1 if a run has a finding that no known limit explains."""
+    options = _parse_arguments()
+    network_guard.install()
+    gc.freeze()
+    gc.set_threshold(100_000)  # The default would spend a tenth of the time on collections.
+    if options.steps is not None:
+        result = run(options.seed, options.steps)
+        print(result.report())
+        return int(bool(result.unexplained))
+    began_s, virtual_s, runs, failures, limits = time.monotonic(), 0.0, 0, 0, Counter[str]()
+    for seed in itertools.islice(itertools.count(options.seed), options.count):
+        result = run(seed)
+        runs, virtual_s = runs + 1, virtual_s + result.virtual_s
+        limits.update({each.limit for each in result.findings if each.limit})
+        verdict = "FAILED" if result.unexplained else "passed"
+        print(
+            f"seed {seed} {verdict}: {result.virtual_s:.0f} s, digest {result.digest}", flush=True
+        )
+        if result.unexplained:
+            failures += 1
+            print(result.summary(), flush=True)
+            if not options.keep_going:
+                print("Shrinking the scenario...", flush=True)
+                print(shrink(result).report())
+                return 1
+        if options.count is None and time.monotonic() - began_s > options.seconds:
+            break
+    speed = virtual_s / (time.monotonic() - began_s)
+    print(f"{failures} of {runs} runs failed, at {speed:.0f} times the speed of real time.")
+    for limit, count in limits.most_common():
+        print(f"{count:6} met a known limit: {limit}")
+    return int(bool(failures))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

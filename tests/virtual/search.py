@@ -1,0 +1,91 @@
+"""Run generated scenarios, and shrink those that fail."""
+
+import asyncio
+import gc
+import hashlib
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from simulator.checkers.minimise import ddmin
+from tests.virtual.deployment import Deployment
+from tests.virtual.steps import Setup, Step, generate, perform
+from tests.virtual.verdict import Finding, judge
+from tests.virtual.world import World
+
+_SCENARIO_S: Final = 1800
+"""A scenario that takes longer is stuck. The longest fault lasts a quarter of this time."""
+_SHRINK_ATTEMPTS: Final = 30
+"""Each attempt is a run of a few seconds, and a dozen steps rarely need more attempts."""
+
+
+class Run(NamedTuple):
+    """The result of one scenario."""
+
+    seed: int
+    numbers: Sequence[int]
+    """The positions of the steps that ran, among all steps of the seed."""
+    findings: list[Finding]
+    timeline: list[str]
+    digest: str
+    """A hash of the timeline and of the times of all events."""
+    virtual_s: float
+
+    @property
+    def unexplained(self) -> list[Finding]:
+        return [each for each in self.findings if not each.limit]
+
+    def summary(self) -> str:
+        """Return the steps, the first unexplained findings and the command that repeats the run."""
+        setup, steps = generate(self.seed)
+        numbers = " ".join(map(str, self.numbers))
+        command = f".venv/bin/python -m tests.virtual --seed {self.seed} --steps {numbers}"
+        lines = [f"Seed {self.seed}: {setup}"]
+        lines += (f"  {n:2}. after {steps[n].at_s:7.3f} s, {steps[n]}" for n in self.numbers)
+        lines += map(str, self.unexplained[:3])
+        return "\n".join((*lines, f"To repeat this run: {command}"))
+
+    def report(self) -> str:
+        return "\n".join((*self.timeline, "", self.summary()))
+
+
+def run(seed: int, numbers: Sequence[int] | None = None) -> Run:
+    """Run the scenario of a seed in a new world, with all of its steps or with some."""
+    setup, steps = generate(seed)
+    numbers = range(len(steps)) if numbers is None else numbers
+    world = World(seed)
+    with (
+        tempfile.TemporaryDirectory(prefix="waypost-virtual-") as directory,
+        asyncio.Runner(loop_factory=lambda: world.main) as runner,
+    ):
+        findings = runner.run(_findings(Path(directory), setup, [steps[n] for n in numbers]))
+        timeline = [line.replace(directory, "") for line in world.timeline]
+        digest = hashlib.sha256(repr((world.digest, timeline)).encode()).hexdigest()[:12]
+        return Run(seed, numbers, findings, timeline, digest, world.elapsed_s)
+
+
+async def _findings(directory: Path, setup: Setup, steps: list[Step]) -> list[Finding]:
+    deployment = Deployment(directory)
+    try:
+        async with asyncio.timeout(_SCENARIO_S):
+            await perform(deployment, setup, steps)
+    except (AssertionError, TimeoutError) as error:
+        return [Finding("failed step", str(error) or "An operation did not end.")]
+    gc.collect()  # A task reports an unretrieved exception only when it is collected.
+    return await judge(deployment)
+
+
+def shrink(failed: Run) -> Run:
+    """Return a run with as few steps as possible that breaks the same rule."""
+    rule, smallest = failed.unexplained[0].rule, failed
+
+    def fails(numbers: list[int]) -> bool:
+        nonlocal smallest
+        attempt = run(failed.seed, numbers)
+        if any(each.rule == rule for each in attempt.unexplained):
+            smallest = attempt
+        return smallest is attempt
+
+    ddmin(failed.numbers, fails, _SHRINK_ATTEMPTS)
+    return smallest
