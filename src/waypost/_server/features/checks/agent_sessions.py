@@ -210,7 +210,10 @@ class AgentOperations:
         request_id = node.awaited.expect([(done, len(commands))])
         done.add_done_callback(lambda _: end())
         node.offer(part, node.awaited, request_id, None, PROTOCOL.get())
-        await asyncio.shield(done)
+        # asyncio.shield would log a traceback if the write failed after the agent had left.
+        done.add_done_callback(lambda _: done.cancelled() or done.exception())
+        await asyncio.wait([done])
+        done.result()
 
     def _runs_on(self, name: NodeName, result: ReportCheck) -> bool:
         catalog, key = self._node.catalog, (result.service, result.id)
