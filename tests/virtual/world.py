@@ -6,6 +6,7 @@ The test runs in the *main* process, and the other processes run while the test 
 """
 
 import asyncio
+import concurrent.futures
 import contextvars
 import heapq
 import itertools
@@ -319,8 +320,18 @@ class Process(asyncio.SelectorEventLoop):
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
         if executor is not None:
             return super().run_in_executor(executor, func, *args)
-        # A thread goes on if the task that waits for it is canceled.
-        return asyncio.shield(self.create_task(patches.run_like_thread(self, func, *args)))
+        # If the waiting task is canceled, a thread goes on, and its result or error is discarded.
+        outcome = concurrent.futures.Future[Any]()
+        outcome.set_running_or_notify_cancel()
+
+        async def run() -> None:
+            try:
+                outcome.set_result(await patches.run_like_thread(self, func, *args))
+            except Exception as error:
+                outcome.set_exception(error)
+
+        self.create_task(run())
+        return asyncio.wrap_future(outcome, loop=self)
 
     def _make_self_pipe(self) -> None:
         pass
