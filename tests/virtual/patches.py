@@ -24,11 +24,14 @@ import pytest
 
 from tests.virtual.clocks import running
 from tests.virtual.network import Socket, TcpSocket, UdpSocket
+from waypost._cli import options
 from waypost._client import core, own_host, rng
 from waypost._client.host_names import is_ip_address
 from waypost._client.thread import ClientLoop
 from waypost._consensus.storage import disk
 from waypost._server import app
+from waypost._server.api.rest import console_handlers
+from waypost._server.cluster import scheduled_backups
 from waypost._server.cluster.watched_disk import WatchedDisk
 from waypost._server.engine import member_engine
 from waypost._server.engine.disk_thread import DiskThread
@@ -66,11 +69,13 @@ def apply(patch: pytest.MonkeyPatch, seed: int) -> None:
     replace(random.Random, "seed", _seed_generator)
     for generator in (random, rng._random):  # These exist before any process does.
         generator.seed(seed)
-    patch.setattr(jwt.api_jwt, "datetime", _Datetime)
+    for module in (jwt.api_jwt, options, console_handlers, scheduled_backups):
+        patch.setattr(module, "datetime", _Datetime)
 
     replace(threading.Thread, "start", _start_thread)
     replace(ThreadPoolExecutor, "submit", _submit)
     replace(core, "open_client", lambda process, open_it: open_it(_ClientLoop(process)))
+    replace(asyncio, "run", lambda process, main: _ClientLoop(process).wait(main))
     replace(member_engine, "DiskThread", _Disk)
     replace(WatchedDisk, "watch", lambda *_: None)
 
