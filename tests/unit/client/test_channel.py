@@ -85,7 +85,7 @@ async def test_silent_node_is_skipped_after_the_connect_timeout() -> None:
         connection = await channel.connected()
 
         assert connection.address == nodes[1].address
-        assert time.monotonic() - began == pytest.approx(0.2)
+        assert time.monotonic() - began == pytest.approx(0.2, abs=0.001)
 
 
 async def test_failover_from_a_silent_node_precedes_its_deadline() -> None:

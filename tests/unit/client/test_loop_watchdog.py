@@ -1,11 +1,10 @@
 """Tests for detecting that the application's event loop is blocked."""
 
 import asyncio
-import threading
-from contextlib import closing
 
 import pytest
 
+from tests.virtual.world import current_world
 from waypost._client.loop_watchdog import MISSED_PINGS_MAX, PING_INTERVAL_S, LoopWatchdog
 
 pytestmark = pytest.mark.virtual_time
@@ -13,17 +12,17 @@ pytestmark = pytest.mark.virtual_time
 
 async def test_blocked_loop_is_reported_until_it_runs_again() -> None:
     changes = asyncio.Queue[bool]()
-    with closing(asyncio.new_event_loop()) as watched:
-        watchdog = LoopWatchdog(watched, on_change=changes.put_nowait, on_closed=lambda: None)
-        assert await changes.get() is True
+    watched = current_world().spawn("application", "test", asyncio.Event.wait)
+    watchdog = LoopWatchdog(watched, on_change=changes.put_nowait, on_closed=lambda: None)
+    watched.pause()
+    assert await changes.get() is True
 
-        watched.call_soon(watched.stop)
-        (thread := threading.Thread(target=watched.run_forever)).start()
-        thread.join()
+    watched.resume()
+    assert await changes.get() is False
 
-        assert await changes.get() is False
-        assert await changes.get() is True, "the pings must continue after a recovery"
-        watchdog.stop()
+    watched.pause()
+    assert await changes.get() is True, "the pings must continue after a recovery"
+    watchdog.stop()
 
 
 async def test_running_loop_is_never_reported() -> None:
@@ -38,7 +37,7 @@ async def test_running_loop_is_never_reported() -> None:
 
 
 async def test_closed_loop_is_reported_once() -> None:
-    watched, reports = asyncio.new_event_loop(), list[None]()
+    watched, reports = asyncio.BaseEventLoop(), list[None]()
     LoopWatchdog(watched, on_change=lambda _: None, on_closed=lambda: reports.append(None))
 
     watched.close()

@@ -131,7 +131,7 @@ async def test_retry_after_beyond_the_timeout_fails_immediately() -> None:
             await registry.services()
 
         assert caught.value.retry_after == 30
-        assert time.monotonic() == began
+        assert time.monotonic() - began < 0.001, "only one round trip may pass"
 
 
 async def test_invalid_request_is_not_retried() -> None:

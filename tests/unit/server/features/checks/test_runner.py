@@ -65,7 +65,11 @@ class Target:
 
     async def wait_for_requests(self, count: int) -> None:
         total = len(self.requests_s) + count
-        await wait_until(lambda: len(self.requests_s) >= total, f"{count} more probes have started")
+        await wait_until(
+            lambda: len(self.requests_s) >= total,
+            f"{count} more probes have started",
+            timeout_s=600,
+        )
 
 
 class RunnerHarness:

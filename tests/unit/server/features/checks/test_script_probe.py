@@ -3,13 +3,13 @@
 import asyncio
 import os
 import signal
+import time
 from pathlib import Path
 
 import pytest
 
 from tests.support.processes import is_alive
 from tests.support.waiting import wait_until
-from tests.virtual.world import stall
 from waypost._protocol.health_checks import Check
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -60,15 +60,19 @@ async def test_script_gets_no_stdin_and_no_credentials(
     assert "HERE=too" in (await run_script("env")).output
 
 
-@pytest.mark.virtual_time
-async def test_timeout_kills_the_script_and_its_children(tmp_path: Path) -> None:
+@pytest.mark.timeout(300)  # The jump of the clock counts toward the timeout.
+@pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop])
+async def test_timeout_kills_the_script_and_its_children(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (pids := tmp_path / "pids").touch()
     code = f"echo begun; sleep 100 & echo $! >> {pids}; echo $$ >> {pids}; wait"
     probe = asyncio.create_task(run_script("sh", "-c", code, timeout_ms=50_000))
     await wait_until(lambda: pids.read_text().count("\n") == 2, "both processes run")
     await asyncio.sleep(0)  # The probe reads the output in the next iteration.
 
-    stall(50)
+    # Virtual time cannot run a subprocess, so the real loop's clock jumps to the timeout.
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: time.monotonic() + 50)
 
     result = await probe
     assert (result.status, result.is_slow) == ("critical", True)
