@@ -146,11 +146,7 @@ async def test_disconnected_view_is_served_from_cache_and_ages() -> None:
         assert (result.source, result.revision, len(result.instances)) == ("cache", 4, 1)
 
 
-async def test_instances_are_retained_briefly_after_data_loss(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(live_views, "HOLD_S", 0.1)
-
+async def test_instances_are_retained_briefly_after_data_loss() -> None:
     async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
         orders = registry.service("orders")
@@ -202,11 +198,7 @@ async def test_slow_reader_gets_only_the_latest_changes(
         assert changes[1].record.instance.port == 29
 
 
-async def test_watch_is_retried_after_a_temporary_error(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(live_views, "REWATCH_S", 0.01)
-
+async def test_watch_is_retried_after_a_temporary_error() -> None:
     async with client_and_node() as (registry, node):
         watch = registry.watch("orders")
         watch_id, _ = await node.expect_watch()

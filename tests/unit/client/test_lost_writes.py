@@ -10,15 +10,15 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from waypost._client import live_views
 from waypost._server.cluster.startup import NodeConfig
+
+pytestmark = pytest.mark.virtual_time
 
 
 @pytest.mark.parametrize("writes_before_reconnect", [0, 20])
 async def test_client_follows_a_registry_that_reuses_revisions(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, writes_before_reconnect: int
+    tmp_path: Path, writes_before_reconnect: int
 ) -> None:
-    monkeypatch.setattr(live_views, "HOLD_S", 0)
     original, copy = (NodeConfig(data_dir=str(tmp_path / name)) for name in ("original", "copy"))
     async with running_server(original) as server:
         await server.register("orders", "old")

@@ -16,6 +16,7 @@ import pytest
 
 import waypost
 from tests.support.callers import caller
+from tests.support.nodes import running_server
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
 from waypost._client import pauses, service
@@ -65,8 +66,8 @@ class Laptop:
 
 @asynccontextmanager
 async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterator[Laptop]:
-    async with waypost.testing.registry() as registry:
-        machine = Laptop(registry.address)
+    async with running_server(http_port=None) as registry:
+        machine = Laptop(registry.native_address)
         for module in (pauses, service):
             monkeypatch.setattr(module, "time", lambda: time.time() + machine.slept_s)
         machine.server = await asyncio.start_server(machine.relay, "127.0.0.1", 0)
@@ -145,6 +146,7 @@ async def test_call_that_reaches_no_instance_waits_for_the_refresh(
 
 
 @pytest.mark.usefixtures("long_wait")
+@pytest.mark.virtual_time
 async def test_old_view_is_used_if_the_registry_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
     async with laptop(monkeypatch) as machine:
         machine.server.close()
@@ -156,6 +158,7 @@ async def test_old_view_is_used_if_the_registry_refuses(monkeypatch: pytest.Monk
         assert (orders.pick().port, orders.source) == (1, "cache")
 
 
+@pytest.mark.virtual_time
 async def test_old_view_is_used_if_the_registry_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     async with laptop(monkeypatch) as machine:
         machine.is_offline = True
@@ -168,8 +171,8 @@ async def test_old_view_is_used_if_the_registry_is_silent(monkeypatch: pytest.Mo
 
 
 @pytest.mark.usefixtures("long_wait")
+@pytest.mark.virtual_time
 async def test_surviving_connection_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pauses, "DEAD_AFTER_S", 60)
     async with laptop(monkeypatch) as machine:
         machine.delay_s = 0.05
         await machine.move(2)
@@ -180,8 +183,8 @@ async def test_surviving_connection_is_kept(monkeypatch: pytest.MonkeyPatch) -> 
         assert (orders.pick().port, len(machine.connections)) == (2, 1)
 
 
+@pytest.mark.virtual_time
 async def test_quiet_client_sends_no_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pauses, "PAUSE_S", 600)
     async with laptop(monkeypatch) as machine:
         machine.slept_s = 2 * pauses.QUIET_S
 
@@ -190,6 +193,7 @@ async def test_quiet_client_sends_no_request(monkeypatch: pytest.MonkeyPatch) ->
         assert core_of(machine.client).pauses._refresh is None
 
 
+@pytest.mark.virtual_time
 async def test_second_pause_of_an_outage_waits_less(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pauses, "WAIT_S", 0)
     async with laptop(monkeypatch) as machine:
@@ -219,6 +223,7 @@ async def test_pick_does_not_hang_while_the_client_loop_is_blocked(
 
 
 @pytest.mark.usefixtures("long_wait")
+@pytest.mark.virtual_time
 async def test_attempt_from_before_the_sleep_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     async with laptop(monkeypatch) as machine:
         core_of(machine.client).channel._connect_timeout_s = 600
@@ -234,6 +239,7 @@ async def test_attempt_from_before_the_sleep_is_replaced(monkeypatch: pytest.Mon
         assert orders.pick().port == 2
 
 
+@pytest.mark.virtual_time
 async def test_call_that_reaches_no_instance_refreshes_the_view(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -267,6 +273,7 @@ async def test_call_that_finds_no_instance_refreshes_the_view(
         assert (await call("POST", "http://orders/")).status == 200
 
 
+@pytest.mark.virtual_time
 async def test_first_use_after_a_pause_ends_the_throttling_of_all_views(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -287,6 +294,7 @@ async def test_first_use_after_a_pause_ends_the_throttling_of_all_views(
 
 
 @pytest.mark.usefixtures("long_wait")
+@pytest.mark.virtual_time
 async def test_hung_node_is_skipped_after_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as hung:
         async with laptop(monkeypatch) as machine:
@@ -325,6 +333,7 @@ async def test_connection_to_a_replaced_instance_is_not_reused(
 
 
 @pytest.mark.usefixtures("long_wait")
+@pytest.mark.virtual_time
 async def test_silent_registry_leaves_time_for_an_aiohttp_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -6,7 +6,7 @@ import logging
 import pytest
 
 import waypost
-from tests.support.nodes import server_in_thread
+from tests.support.nodes import running_server, server_in_thread
 from tests.support.ports import free_port
 from tests.support.waiting import poll_until, wait_until
 from waypost.errors import Invalid, Unavailable
@@ -24,6 +24,7 @@ def first_change(port: int, service: str) -> Change:
         return next(observer.watch(service))
 
 
+@pytest.mark.virtual_time
 async def test_asyncio_provider_can_start_before_the_registry(
     port: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -35,8 +36,11 @@ async def test_asyncio_provider_can_start_before_the_registry(
             assert registration.state == "pending"
             await registration.update(zone="a", checks=[waypost.Check(tcp="127.1.0.1:9")])
             await registration.set_health("warning", "the cache is cold")
-            with server_in_thread(native_port=port, http_port=None):
-                received = await asyncio.to_thread(first_change, port, "orders")
+            async with (
+                running_server(native_port=port, http_port=None) as server,
+                waypost.connect(server.native_address, cache_dir=None) as observer,
+            ):
+                received = await anext(observer.watch("orders"))
                 await wait_until(lambda: registration.state == "registered")
                 assert received.record.instance == registration.instance
                 assert (received.record.instance.host, received.record.instance.zone) == (
@@ -74,6 +78,7 @@ def test_service_provider_can_start_before_the_registry(
         assert first_change(port, "orders").record.instance.host == "127.1.0.1"
 
 
+@pytest.mark.virtual_time
 async def test_register_with_wait_succeeds_when_the_registry_starts_late(
     port: int,
 ) -> None:
@@ -82,7 +87,7 @@ async def test_register_with_wait_succeeds_when_the_registry_starts_late(
         with pytest.raises(Unavailable):
             await registry.status()  # The first connection attempts have now failed.
         assert not registering.done()
-        with server_in_thread(native_port=port, http_port=None):
+        async with running_server(native_port=port, http_port=None):
             assert (await registering).state == "registered"
 
 

@@ -22,7 +22,10 @@ async def relay(server: LocalServer) -> AsyncIterator[Relay]:  # noqa: F811
 
 
 @pytest.fixture(autouse=True)
-def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_intervals(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the tests on real time fast, and independent of the machine's load."""
+    if request.node.get_closest_marker("virtual_time"):
+        return
     monkeypatch.setattr(session, "REPORT_S", 0.1)
     monkeypatch.setattr(session, "REPORT_TIMEOUT_S", 10)
     monkeypatch.setattr(session, "CATCH_UP_S", 10)

@@ -12,7 +12,9 @@ from tests.support.waiting import wait_until
 from waypost._protocol.commands import PutCheck
 from waypost._protocol.health_checks import AGENT_SILENT, ALIVE, Check, CheckStatus
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.features.diagnostics import agents, monitor
+from waypost._server.features.diagnostics import agents
+
+pytestmark = pytest.mark.virtual_time
 
 
 def agent_problems(server: LocalServer) -> dict[str, str]:
@@ -28,7 +30,6 @@ async def readiness_of(agent: RunningAgent) -> tuple[int, str]:
 async def test_dead_agents_are_an_error_and_later_a_warning(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitor, "_SURVEY_NS", 0)
     check = Check(ALIVE, "", ttl_ms=3_600_000)
     sessions: dict[str, tuple[CheckStatus, str]] = {f"m{n}": ("critical", "") for n in range(7)}
     sessions |= {"alive": ("passing", ""), "a-paused": ("passing", AGENT_SILENT)}

@@ -63,8 +63,9 @@ async def look_up(agent: RunningAgent, token: str) -> None:
     assert await agent.lookup("web.service.consul") == [HOST]
 
 
+@pytest.mark.virtual_time
 async def test_agent_serves_after_its_token_expires_until_it_is_revoked(
-    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, tmp_path: Path
 ) -> None:
     await allow_briefly(server, "m1", Grants(agent=("m1",)))
     own, token = connection_string_for(server, TOKEN), await allow(server, "shop")
@@ -75,7 +76,6 @@ async def test_agent_serves_after_its_token_expires_until_it_is_revoked(
         await wait_until(lambda: "expired" in agent.agent.session.problem, "the agent is refused")
         await look_up(agent, token)
 
-    monkeypatch.setattr(app, "HOLD_S", 0)
     async with running(own, data_dir=tmp_path) as agent:
         await wait_until(lambda: "expired" in agent.agent.session.problem, "it is refused again")
         await look_up(agent, token)
@@ -87,6 +87,7 @@ async def test_agent_serves_after_its_token_expires_until_it_is_revoked(
         assert await agent.lookup("web.service.consul") == "SERVFAIL"
 
 
+@pytest.mark.virtual_time
 async def test_revoked_agent_deletes_its_cache_when_it_starts(
     server: LocalServer, tmp_path: Path
 ) -> None:
@@ -102,6 +103,7 @@ async def test_revoked_agent_deletes_its_cache_when_it_starts(
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
+@pytest.mark.virtual_time
 async def test_agent_starts_although_its_node_learns_its_token_late(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch, *, is_confirmed: bool
 ) -> None:
@@ -111,9 +113,7 @@ async def test_agent_starts_although_its_node_learns_its_token_late(
             await asyncio.wait([starting])
         await allow_briefly(server, "m1", Grants(agent=("m1",)))
 
-    if is_confirmed:
-        monkeypatch.setattr(app, "LAG_S", 60)
-    else:
+    if not is_confirmed:
         monkeypatch.setattr(principals, "CUT_OFF_MS", -1)
     registry = parse_connection_string(connection_string_for(server, TOKEN))
     agent = app.Agent(app.AgentConfig(registry=registry, name="m1", http_port=0, dns_port=0))
@@ -125,14 +125,12 @@ async def test_agent_starts_although_its_node_learns_its_token_late(
         await agent.stop()
 
 
-async def test_agent_starts_without_a_readable_jwt(
-    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.virtual_time
+async def test_agent_starts_without_a_readable_jwt(server: LocalServer, tmp_path: Path) -> None:
     token, file = await allow(server, "m1", agent=("m1",)), tmp_path / "jwt"
     async with running(connection_string_for(server, token), data_dir=tmp_path) as agent:
         await look_up(agent, token)
 
-    monkeypatch.setattr(app, "HOLD_S", 0)
     async with running(connection_string_for(server, f"jwt:{file}"), data_dir=tmp_path) as agent:
         await wait_until(lambda: "cannot be read" in agent.agent.session.problem, "a login fails")
         await look_up(agent, token)
@@ -141,6 +139,7 @@ async def test_agent_starts_without_a_readable_jwt(
         await look_up(agent, token)
 
 
+@pytest.mark.virtual_time
 async def test_expired_client_token_reads_only_its_own_cached_responses(
     server: LocalServer,
 ) -> None:
@@ -158,6 +157,7 @@ async def test_expired_client_token_reads_only_its_own_cached_responses(
         await agent.get(PATH, 403, TOKEN)
 
 
+@pytest.mark.virtual_time
 async def test_revoked_client_token_loses_its_entries_without_a_request(
     server: LocalServer, relay: Relay
 ) -> None:
@@ -174,10 +174,10 @@ async def test_revoked_client_token_loses_its_entries_without_a_request(
         await look_up(agent, other)
 
 
+@pytest.mark.virtual_time
 async def test_new_default_token_takes_over_lookups_and_pending_registrations(
-    server: LocalServer, relay: Relay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, relay: Relay, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(app, "REFRESH_S", 0.02)
     await allow_briefly(server, "apps", Grants(("db",), ("*",)))
     (file := tmp_path / "default").write_text(TOKEN)
     own, successor = await allow(server, "m1", agent=("m1",)), await allow(server, "db")
@@ -229,6 +229,7 @@ async def back_up(server: LocalServer) -> bytes:
 
 
 @pytest.mark.parametrize("lacks", ["token", "grant"])
+@pytest.mark.virtual_time
 async def test_agent_keeps_its_cache_if_a_backup_predates_its_access(
     server: LocalServer, tmp_path: Path, lacks: str
 ) -> None:
@@ -250,6 +251,7 @@ async def test_agent_keeps_its_cache_if_a_backup_predates_its_access(
         await wait_until(lambda: after.node.catalog.service("db"), "the registration is repeated")
 
 
+@pytest.mark.virtual_time
 async def test_client_keeps_only_its_lookups_if_a_backup_predates_its_token(
     server: LocalServer, relay: Relay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -272,6 +274,7 @@ async def test_client_keeps_only_its_lookups_if_a_backup_predates_its_token(
         await agent.get(PATH, 403, known)
 
 
+@pytest.mark.virtual_time
 async def test_dns_answer_outlives_a_backup_without_its_grant_but_not_a_revocation(
     server: LocalServer, relay: Relay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -300,6 +303,7 @@ async def test_dns_answer_outlives_a_backup_without_its_grant_but_not_a_revocati
         assert await agent.lookup("web.service.consul") == "SERVFAIL"
 
 
+@pytest.mark.virtual_time
 async def test_node_that_may_lag_cannot_revoke_the_agent(
     server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -316,6 +320,7 @@ async def test_node_that_may_lag_cannot_revoke_the_agent(
 
 
 @pytest.mark.parametrize("lacks", ["client token", "agent grant"])
+@pytest.mark.virtual_time
 async def test_connected_node_revokes_nothing_until_it_has_caught_up(
     server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacks: str
 ) -> None:
@@ -332,7 +337,6 @@ async def test_connected_node_revokes_nothing_until_it_has_caught_up(
         await has_caught_up.wait()
 
     monkeypatch.setattr(server.node, "barrier", barrier)
-    monkeypatch.setattr(app, "HOLD_S", 0)
 
     async with running(connection_string_for(server, own), data_dir=tmp_path) as agent:
         session = agent.agent.session
@@ -343,6 +347,7 @@ async def test_connected_node_revokes_nothing_until_it_has_caught_up(
         await agent.get(PATH, 403 if lacks == "client token" else 500, token)
 
 
+@pytest.mark.virtual_time
 async def test_invalid_jwt_is_an_outage_until_its_rule_is_removed(
     server: LocalServer, tmp_path: Path
 ) -> None:
@@ -377,6 +382,7 @@ async def test_leave_logs_in_with_a_jwt(server: LocalServer, tmp_path: Path) -> 
         assert "m1" not in server.node.catalog.nodes.entries
 
 
+@pytest.mark.virtual_time
 async def test_logout_during_an_outage_follows_the_requests_of_its_token(
     server: LocalServer, relay: Relay, tmp_path: Path
 ) -> None:
@@ -407,6 +413,7 @@ async def test_logout_during_an_outage_follows_the_requests_of_its_token(
         assert "logout" not in {each.kind for each in journal}
 
 
+@pytest.mark.virtual_time
 async def test_damaged_token_file_is_no_revocation(
     server: LocalServer, relay: Relay, tmp_path: Path
 ) -> None:

@@ -23,7 +23,7 @@ from tests.unit.server.agent.test_cache import fill_disk
 from waypost._client.failover import search_wait_ms
 from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._protocol.host_port import split_host_port
-from waypost._server.agent import app, consul_reads, lookups
+from waypost._server.agent import lookups
 from waypost._server.agent.cache import DNS_OWNER, FILE
 from waypost._server.api.consul.call import Call
 from waypost._server.api.dns.forwarder import Forwarder
@@ -32,7 +32,7 @@ from waypost._server.pki import private_files
 from waypost._server.tenants import SharedLimit
 from waypost.errors import CutOff
 
-pytestmark = pytest.mark.usefixtures("no_hold")
+pytestmark = [pytest.mark.virtual_time, pytest.mark.usefixtures("no_hold")]
 
 NAME = "web.service.consul"
 PATH = "health/service/web?passing"
@@ -74,11 +74,7 @@ async def first_records(agent: RunningAgent, name: str, count: int) -> Counter[s
     return Counter(str(each.answer[-1][0]) for each in replies)
 
 
-async def test_hung_node_delays_no_cached_lookup(
-    relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lookups, "STALE_AFTER_S", 0.01)
-    monkeypatch.setattr(consul_reads, "STALE_AFTER_S", 0.01)
+async def test_hung_node_delays_no_cached_lookup(relay: Relay, agent: RunningAgent) -> None:
     index = int((await agent.get(PATH)).headers["x-consul-index"])
     relay.is_flowing.clear()
 
@@ -105,7 +101,6 @@ async def test_equivalent_queries_share_a_cached_response(
 async def test_late_response_updates_the_cache(
     server: LocalServer, relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lookups, "STALE_AFTER_S", 0.01)
     monkeypatch.setattr(lookups, "REFRESHES_PER_TICK", 0)
     relay.is_flowing.clear()
     await server.register("web", "new", host=NEW)
@@ -143,9 +138,7 @@ async def test_waiting_queries_do_not_block_cached_ones(
     assert await agent.lookup("db.service.consul") == "SERVFAIL"
 
 
-async def test_restarted_agent_serves_its_saved_cache(
-    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_restarted_agent_serves_its_saved_cache(server: LocalServer, tmp_path: Path) -> None:
     await server.register("web", "old", host=OLD)
     async with running(server.native_address, data_dir=tmp_path) as agent:
         await agent.wait_for_sync()
@@ -156,7 +149,6 @@ async def test_restarted_agent_serves_its_saved_cache(
     assert (tmp_path / FILE).stat().st_mode & 0o777 == 0o600
     assert b"secret" not in (tmp_path / FILE).read_bytes()
 
-    monkeypatch.setattr(app, "HOLD_S", 0)
     async with relay_to() as nowhere, running(nowhere.address, data_dir=tmp_path) as agent:
         assert await hosts(agent) == [OLD]
         await agent.get("catalog/services", token="secret-token")
@@ -171,7 +163,6 @@ async def test_agent_with_a_cache_starts_on_a_full_disk(
         await agent.wait_for_sync()
         await hosts(agent)
     monkeypatch.setattr(private_files, "write_at", fill_disk)
-    monkeypatch.setattr(app, "HOLD_S", 0)
 
     async with relay_to() as nowhere:
         async with running(nowhere.address, data_dir=tmp_path) as agent:
@@ -368,11 +359,7 @@ async def test_cached_dns_reply_has_the_format_of_a_node(
 
 @pytest.mark.parametrize("loss", ["removed", "critical", "restored"])
 async def test_providers_get_time_to_return_after_an_outage(
-    server: LocalServer,
-    relay: Relay,
-    agent: RunningAgent,
-    monkeypatch: pytest.MonkeyPatch,
-    loss: str,
+    server: LocalServer, relay: Relay, agent: RunningAgent, loss: str
 ) -> None:
     await hosts(agent, "health/service/web")
     await cut(relay, agent)
@@ -388,7 +375,7 @@ async def test_providers_get_time_to_return_after_an_outage(
 
         assert await hosts(agent) == await hosts(agent, "health/service/web") == [OLD]
         assert OLD not in (await agent.get(f"{PATH}&consistent")).text
-        monkeypatch.setattr(lookups, "SETTLE_S", 0)
+        await asyncio.sleep(lookups.SETTLE_S)
         assert await hosts(agent) == ([NEW] if loss == "restored" else [])
 
 

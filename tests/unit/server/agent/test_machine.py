@@ -19,6 +19,8 @@ from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import AgentListeners
 
+pytestmark = pytest.mark.virtual_time
+
 HOST = "127.0.0.7"
 
 
@@ -94,10 +96,7 @@ async def test_script_check_is_refused(server: LocalServer) -> None:
     assert "never runs a script" in error
 
 
-async def test_silent_machine_loses_its_services_and_locks(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(machines, "SESSION_TTL_MS", 2_000)
+async def test_silent_machine_loses_its_services_and_locks(server: LocalServer) -> None:
     node = server.native_address
     async with relay_to(node) as relay, running(relay.address) as agent:
         await agent.register("web")
@@ -124,7 +123,6 @@ async def test_silent_machine_loses_its_services_and_locks(
 async def test_dead_machine_is_removed_eventually(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machines, "SESSION_TTL_MS", 1_000)
     monkeypatch.setattr(machines, "REMOVE_AFTER_MS", 1_000)
     async with running(server.native_address) as agent:
         await agent.register("web")

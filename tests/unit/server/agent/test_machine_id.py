@@ -31,6 +31,8 @@ from waypost._server.features.checks import machines
 from waypost.errors import Rejected
 from waypost.model import Instance
 
+pytestmark = pytest.mark.virtual_time
+
 OLD, NEW = "127.0.0.7", "127.0.0.8"
 
 
@@ -273,7 +275,6 @@ async def test_leave_waits_for_a_registration_in_progress(
 async def test_blocked_transaction_does_not_prevent_leaving(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._server.agent.session.LAST_WRITES_S", 0)
     async with running(server.native_address) as agent:
         monkeypatch.setattr(agent.agent.session, "_writes", 1)
 
@@ -312,7 +313,6 @@ async def test_force_leave_removes_a_dead_machine(secured: LocalServer) -> None:
 async def test_secured_registry_forgets_a_dead_machine(
     secured: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machines, "SESSION_TTL_MS", 1_000)
     monkeypatch.setattr(machines, "REMOVE_AFTER_MS", 1_000)
     async with running(await agent_line(secured, "m1", "m1")) as agent:
         await agent.register("web", token=await allow(secured, "web"))

@@ -11,14 +11,14 @@ from tests.support.waiting import wait_until
 from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.registry import restores
 from waypost.model import Instance
+
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_agent_keeps_its_answers_and_confirms_its_instances(
-    server: LocalServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(restores, "RETURN_MS", 3_600_000)
     async with relay_to(server.native_address) as relay, running(relay.address) as agent:
         await agent.register("own")
         await server.registry.register(Instance("orders", "old", "127.0.0.1", 80), ttl_ms=60_000)

@@ -197,15 +197,17 @@ async def test_responses_that_arrive_together_leave_time_for_the_heartbeat(
         assert await steps.most_at_once(12) < 6
 
 
+@pytest.mark.virtual_time
 async def test_idle_agent_sends_only_heartbeats_on_one_connection(
-    server: LocalServer, start: Start, monkeypatch: pytest.MonkeyPatch
+    server: LocalServer, start: Start
 ) -> None:
-    monkeypatch.setattr(link, "IDLE_S", 0.5)
     async with start() as agent:
         await agent.wait_for_sync()
 
         present = server.registry.connection_tracker.present
-        await wait_until(lambda: len(present) == 1, "the other connections are closed")
+        await wait_until(
+            lambda: len(present) == 1, "the other connections are closed", timeout_s=2 * link.IDLE_S
+        )
         assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
 
 
@@ -274,6 +276,7 @@ async def test_checks_that_do_not_fit_into_the_listing_fail(
 
 
 @pytest.mark.parametrize("operation", ["store", "entries"])
+@pytest.mark.virtual_time
 async def test_checks_fail_without_results_but_the_session_stays(
     server: LocalServer,
     start: Start,
@@ -285,7 +288,6 @@ async def test_checks_fail_without_results_but_the_session_stays(
     async def refuse(_: object) -> None:
         raise Overloaded("The node is busy.")
 
-    monkeypatch.setattr(session, "LOST_CHECKS_S", 0.2)
     async with start() as agent:
         await agent.wait_for_sync()
         with monkeypatch.context() as patch:
@@ -297,6 +299,7 @@ async def test_checks_fail_without_results_but_the_session_stays(
         await wait_until(lambda: statuses(server, "web") == ["passing"], "the check recovers")
 
 
+@pytest.mark.virtual_time
 async def test_only_failed_checks_fail_while_no_result_can_be_sent(
     server: LocalServer,
     start: Start,
@@ -308,8 +311,6 @@ async def test_only_failed_checks_fail_while_no_result_can_be_sent(
     async def refuse(*_: object) -> bytes:
         raise Unavailable("The node accepts no more connections.")
 
-    monkeypatch.setattr(session, "LOST_CHECKS_S", 0.2)
-    monkeypatch.setattr(checks, "next_s", lambda *_: 0.05)
     probes["other"] = probes["web"]
     async with start() as agent:
         for name, token in ("web", web), ("other", other):
@@ -326,6 +327,7 @@ async def test_only_failed_checks_fail_while_no_result_can_be_sent(
 
 
 @pytest.mark.usefixtures("probes")
+@pytest.mark.virtual_time
 async def test_checks_fail_if_a_new_process_cannot_list_them(
     server: LocalServer, start: Start, web: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -335,26 +337,19 @@ async def test_checks_fail_if_a_new_process_cannot_list_them(
     async with start() as agent:
         await add_checks(agent, "web", web)
         await wait_until(lambda: statuses(server, "web") == ["passing"], "the check passes")
-    monkeypatch.setattr(session, "LOST_CHECKS_S", 0.2)
-    monkeypatch.setattr("waypost._server.agent.app.HOLD_S", 0)
     monkeypatch.setattr(server.features.agents, "entries", refuse)
 
     async with start():
         await wait_until(lambda: statuses(server, "web") == ["critical"], "the check fails")
 
 
+@pytest.mark.virtual_time
 async def test_returning_machine_does_not_show_its_old_results(
-    server: LocalServer,
-    relay: Relay,
-    start: Start,
-    web: str,
-    probes: dict[str, ProbeResult],
-    monkeypatch: pytest.MonkeyPatch,
+    server: LocalServer, relay: Relay, start: Start, web: str, probes: dict[str, ProbeResult]
 ) -> None:
     def health() -> str:
         return next(server.node.catalog.records("web")).health
 
-    monkeypatch.setattr(session, "RETURN_S", 60)
     async with start() as agent:
         await add_checks(agent, "web", web, FailuresBeforeCritical=1)
         await wait_until(lambda: health() == "passing", "the check passes")

@@ -1,9 +1,13 @@
 """Every API keeps returning the instances whose eviction is paused."""
 
+import pytest
+
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 from waypost._server.api.xds.endpoints import HEALTHY, endpoints_of
 from waypost._server.runtime.chunking import at_once
+
+pytestmark = pytest.mark.virtual_time
 
 JSON = {"accept": "application/json"}
 SHORT_LEASE = '{"preserved.heart.beat.timeout": "1000", "preserved.ip.delete.timeout": "2000"}'

@@ -18,6 +18,8 @@ from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.model import is_pickable, resolvable
 
+pytestmark = pytest.mark.virtual_time
+
 LIFETIME_MS = 600_000
 SHORT_LEASE = '{"preserved.heart.beat.timeout": "1000", "preserved.ip.delete.timeout": "2000"}'
 EUREKA = {
@@ -95,7 +97,6 @@ async def test_single_provider_of_each_api_outlives_its_token(
 ) -> None:
     # The providers fall silent together, which would also pause their eviction.
     monkeypatch.setattr("waypost._server.registry.sessions.eviction_pause.TOGETHER_MIN", 100)
-    monkeypatch.setattr("waypost._server.features.checks.machines.SESSION_TTL_MS", 2_000)
     token, catalog = await allow(node, "ci"), node.node.catalog
     put = partial(node.request, method="PUT", headers=bearer(token))
     post = partial(put, method="POST")

@@ -166,6 +166,7 @@ async def test_lane_is_not_listed_as_an_mcp_server(scenario: Scenario) -> None: 
     assert await scenario.urls() == [f"{ordinary.origin}/mcp"]
 
 
+@pytest.mark.virtual_time
 async def test_expired_lane_is_no_last_resort(server: LocalServer) -> None:
     instances = [Instance(name, "a", "127.0.9.9", 1) for name in ("web~fix", "pay")]
     await server.registry.write([ENABLE])

@@ -137,9 +137,11 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
             await asyncio.to_thread(subprocess.run, check, input=own.encode(), check=True)
 
 
+@pytest.mark.virtual_time
 async def test_views_say_why_calls_fail_and_who_reports_them() -> None:
     async with traffic_harness() as harness:
         await harness.server.register("silent", "s-1", host="127.1.0.1")
+        await asyncio.sleep(1)  # The period of a report must not precede the node's first slot.
         tally = Tally()
         tally.add("orders", "o-1", "1", "exception", None, 40)
         harness.traffic.report("", *tally.take_reports("provider", "orders", 1))
@@ -352,6 +354,7 @@ async def test_failing_calls_are_shown_only_to_principals_that_may_resolve_the_s
             assert status["writable"]
 
 
+@pytest.mark.virtual_time
 async def test_calls_to_a_service_that_has_lost_its_instances_are_failing() -> None:
     async with running_server() as server:
         await server.registry.register(Instance("gone", "one", "127.1.0.1", 80), ttl_ms=1)

@@ -24,6 +24,8 @@ from waypost._server.transport.peer_frames import (
     PeerHello,
 )
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.fixture
 def secret_file(tmp_path: Path) -> str:

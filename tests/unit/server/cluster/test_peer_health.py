@@ -9,6 +9,8 @@ from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
 from waypost._server.cluster import peer_nodes
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def test_every_member_reports_a_one_way_link_failure(
     tmp_path: Path,

@@ -8,13 +8,14 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
 from waypost._protocol.versions import NEWEST
-from waypost._server import app
 from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.engine.member_engine import RECOVERING
 from waypost._server.registry import cluster_version
 from waypost._server.registry.auth import access_warnings
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost.model import Instance
+
+pytestmark = pytest.mark.virtual_time
 
 
 async def replicate(cluster: Cluster, instance_id: str) -> None:
@@ -27,10 +28,7 @@ async def replicate(cluster: Cluster, instance_id: str) -> None:
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-async def test_member_restarted_alone_serves_its_last_state(
-    tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(app, "LEADER_WAIT_NS", 0)
+async def test_member_restarted_alone_serves_its_last_state(tmp_path: Path, engine: str) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.launch(engine=engine)
         await replicate(cluster, "idle")

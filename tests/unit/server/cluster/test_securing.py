@@ -59,6 +59,7 @@ async def test_new_secured_registry_rejects_early_clients(tmp_path: Path, names:
 
 @pytest.mark.parametrize("founders", ["a", "abc"])
 @pytest.mark.parametrize("must_be_secured", [True, False])
+@pytest.mark.virtual_time
 async def test_node_that_joins_during_the_bootstrap_starts_secured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, founders: str, must_be_secured: bool
 ) -> None:
@@ -90,6 +91,7 @@ async def test_node_that_joins_during_the_bootstrap_starts_secured(
 
 
 @pytest.mark.parametrize("secure", "ab")
+@pytest.mark.virtual_time
 async def test_one_initial_member_secures_all_from_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secure: str
 ) -> None:
@@ -115,6 +117,7 @@ async def test_one_initial_member_secures_all_from_the_start(
         have_others_started.set()
 
 
+@pytest.mark.virtual_time
 async def test_secure_node_refuses_to_serve_an_open_cluster(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_text(generate_cluster_secret())
@@ -125,6 +128,7 @@ async def test_secure_node_refuses_to_serve_an_open_cluster(tmp_path: Path) -> N
             await cluster.launch("d", seeds=(cluster.addresses["a"],), must_be_secured=True)
 
 
+@pytest.mark.virtual_time
 async def test_secure_node_refuses_an_open_data_directory(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.launch("a", initial_cluster={})
@@ -138,6 +142,7 @@ async def test_secure_node_refuses_an_open_data_directory(tmp_path: Path) -> Non
         await cluster.assert_has("a", "before")
 
 
+@pytest.mark.virtual_time
 async def test_requests_are_rejected_until_the_registry_is_secured(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.launch("a", initial_cluster={})
@@ -152,6 +157,7 @@ async def test_requests_are_rejected_until_the_registry_is_secured(tmp_path: Pat
         assert state.identities, "the request must succeed once the node stops waiting"
 
 
+@pytest.mark.virtual_time
 async def test_restored_registry_stays_secured_and_keeps_given_secret(
     tmp_path: Path,
 ) -> None:

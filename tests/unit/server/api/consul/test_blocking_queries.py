@@ -143,6 +143,7 @@ async def test_timeout_returns_same_data_without_lowering_the_index(
     assert int(later.headers["x-consul-index"]) >= index + 1, "the index must not decrease"
 
 
+@pytest.mark.virtual_time
 async def test_index_from_the_future_gets_the_current_index(server: LocalServer) -> None:
     await server.register("web", "w-1")
 

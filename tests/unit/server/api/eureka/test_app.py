@@ -260,6 +260,7 @@ async def test_superseded_client_cannot_change_its_successor(
     assert server.registry.unfiltered.record("orders", newer.id).instance.port == 8081
 
 
+@pytest.mark.virtual_time
 async def test_instance_expires_without_heartbeats(server: LocalServer) -> None:
     await register(server, leaseInfo={"durationInSecs": 1})
 

@@ -73,6 +73,7 @@ async def test_oversized_request_closes_the_connection(nacos: NacosHarness):
         await peer.call(bytes(5 << 20))
 
 
+@pytest.mark.virtual_time
 async def test_silent_client_loses_its_instances_and_watches(nacos: NacosHarness):
     unauthenticated, frozen = await nacos.connect(sets_up=False), await nacos.connect()
     await frozen.subscribe("web")

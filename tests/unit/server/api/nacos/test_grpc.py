@@ -125,6 +125,7 @@ async def test_instances_stay_15_s_after_the_node_disconnects(nacos: NacosHarnes
     assert nacos.records("web") == []
 
 
+@pytest.mark.virtual_time
 async def test_reconnecting_client_keeps_incarnation_and_drain(nacos: NacosHarness):
     old, new = await nacos.connect(), await nacos.connect()
     await old.register("web", 1)
@@ -162,6 +163,7 @@ async def test_persistent_instance_outlives_client_and_is_probed(nacos: NacosHar
     )
 
 
+@pytest.mark.virtual_time
 async def test_push_repeats_and_drain_waits_until_acknowledged(nacos: NacosHarness):
     await nacos.server.register("web", "a")
     peer = await nacos.connect()
@@ -178,6 +180,7 @@ async def test_push_repeats_and_drain_waits_until_acknowledged(nacos: NacosHarne
     assert (await drain).unseen == 0
 
 
+@pytest.mark.virtual_time
 async def test_subscriber_that_is_dropped_as_idle_has_not_seen_a_drain(nacos: NacosHarness):
     await nacos.server.register("web", "a")
     peer = await nacos.connect()
@@ -191,6 +194,7 @@ async def test_subscriber_that_is_dropped_as_idle_has_not_seen_a_drain(nacos: Na
 
 
 @pytest.mark.parametrize(("end", "unseen"), [("close", 0), ("reset", 1)])
+@pytest.mark.virtual_time
 async def test_drain_waits_for_a_subscriber_after_a_reset_but_not_a_close(
     nacos: NacosHarness, end: str, unseen: int
 ):

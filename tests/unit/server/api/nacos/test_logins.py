@@ -106,6 +106,7 @@ async def test_connection_counts_toward_each_of_its_users(
 
 
 @pytest.mark.parametrize("is_secured", [True])
+@pytest.mark.virtual_time
 async def test_instance_outlives_an_expired_token(
     nacos: NacosHarness, monkeypatch: pytest.MonkeyPatch
 ):

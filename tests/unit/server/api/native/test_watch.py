@@ -339,6 +339,7 @@ async def test_confirmation_is_requested_after_the_whole_snapshot(native: Native
         await second.receive(kind, second_id)
 
 
+@pytest.mark.virtual_time
 async def test_drain_counts_unconfirmed_watchers_at_its_deadline(native: NativeHarness) -> None:
     peer, watcher = await native.connect(), await native.connect()
     await peer.register("orders", "o-1")
@@ -384,6 +385,7 @@ async def test_confirming_an_unsent_revision_does_not_complete_a_drain(
     assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
 
 
+@pytest.mark.virtual_time
 async def test_watcher_that_is_dropped_as_idle_has_not_seen_a_drain(native: NativeHarness) -> None:
     watcher = await native.connect()
     await watcher.register("orders", "o-1")
@@ -401,6 +403,7 @@ async def test_watcher_that_is_dropped_as_idle_has_not_seen_a_drain(native: Nati
 
 
 @pytest.mark.parametrize("end", ["displaced", "reset"])
+@pytest.mark.virtual_time
 async def test_watcher_that_loses_its_connection_has_not_seen_a_drain(
     native: NativeHarness, end: str
 ) -> None:

@@ -46,7 +46,6 @@ from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.features.access import issuers, workload_logins
 from waypost._server.features.access.signature_checks import SignatureChecks
-from waypost._server.registry.sessions import liveness
 from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
 
 
@@ -184,6 +183,7 @@ def test_change_keeps_only_the_tokens_that_are_known_to_match(
     assert bool(feed.catalog.service("orders")) == (state != "revoked")
 
 
+@pytest.mark.virtual_time
 async def test_removal_ends_instances_and_locks_also_behind_an_agent(
     node: LocalServer, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -349,11 +349,11 @@ def test_expired_tokens_of_one_rule_displace_none_of_another(
     assert len(feed.catalog.identities.by_name["web@prod"].expired) == 5
 
 
+@pytest.mark.virtual_time
 async def test_leader_finishes_a_removal_whose_request_has_failed(
     node: LocalServer, rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trust_rules, "PURGE_MAX", 1)
-    monkeypatch.setattr(liveness, "SWEEP_NS", 0)
     await change(node, rule)
     async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed())) as registry:
         await registry.register("orders", host="127.0.0.1", port=80, wait=True)

@@ -63,15 +63,12 @@ from waypost._server.features.access import (
     issuers,
     refused_logins,
     signature_checks,
-    trusted_issuers,
-    workload_logins,
 )
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.access_warnings import _exposure
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
-from waypost._server.registry.sessions import liveness
 from waypost._server.tenants import account_at
 from waypost.errors import Denied, Invalid, Overloaded, TokenExpired, Unauthenticated, Unavailable
 
@@ -233,6 +230,7 @@ async def test_replicas_share_a_token_that_ends_with_its_rule(
         await read_status(connection_string_for(node, issued[0].token))
 
 
+@pytest.mark.virtual_time
 async def test_consul_logout_ends_only_its_own_token(node: Server, rule: TrustRule) -> None:
     await administer(node, "trust", rule=replace(rule, claims=(("sub", "shop:{name}:{any}"),)))
     url = f"http://{node.addresses['http']}/v1/"
@@ -352,11 +350,8 @@ async def test_stuck_fetch_is_reported(rule: TrustRule) -> None:
     assert not issuer.failure
 
 
-async def test_missing_keys_are_a_problem_before_any_login(
-    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(issuers, "RETRY_NS", 0)
-    monkeypatch.setattr(trusted_issuers, "_SECOND_NS", 0)
+@pytest.mark.virtual_time
+async def test_missing_keys_are_a_problem_before_any_login(node: Server, rule: TrustRule) -> None:
     file = Path(rule.jwks_file)
     await asyncio.to_thread(file.unlink)
 
@@ -369,7 +364,6 @@ async def test_missing_keys_are_a_problem_before_any_login(
     await wait_until(lambda: not login_problems(node), "the keys are loaded")
     assert not (await administer(node, "trust", rule=rule)).keys_failure
 
-    monkeypatch.setattr(issuers, "REFRESH_NS", 0)
     await asyncio.to_thread(file.unlink)
     await wait_until(lambda: login_problems(node) == ["warning"], "the failed refresh is reported")
     await log_in(node, signed())
@@ -432,6 +426,7 @@ async def test_only_a_genuine_expired_jwt_is_a_problem(node: Server, rule: Trust
 
 
 @pytest.mark.usefixtures("constant_review")
+@pytest.mark.virtual_time
 async def test_client_that_never_renews_its_token_is_a_problem_for_a_while(
     node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -446,23 +441,25 @@ async def test_client_that_never_renews_its_token_is_a_problem_for_a_while(
 
 
 @pytest.mark.usefixtures("constant_review")
+@pytest.mark.virtual_time
 async def test_expired_token_of_a_renewed_workload_is_a_problem_only_if_it_persists(
-    node: Server, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
+    node: Server, rule: TrustRule
 ) -> None:
     await administer(node, "trust", rule=rule)
     old = connection_string_for(node, (await log_in(node, signed())).token)
     expire_tokens(node, rule)
     await log_in(node, signed())
-    for renewal_s, expected in ((3_600, []), (0, ["warning"])):
-        monkeypatch.setattr(refused_logins, "RENEWAL_S", renewal_s)
+    for pause_s, expected in ((0, []), (refused_logins.RENEWAL_S, ["warning"])):
+        await asyncio.sleep(pause_s)
         with pytest.raises(TokenExpired):
             await read_status(old)
         assert reviewed_problems(node) == expected
 
 
 @pytest.mark.usefixtures("constant_review")
+@pytest.mark.virtual_time
 async def test_every_node_reports_an_expired_static_token_until_it_is_revoked(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
     (secret := tmp_path / "secret").write_text(generate_cluster_secret())
     async with Cluster(tmp_path, "ab", secret_file=str(secret)) as cluster:
@@ -480,7 +477,6 @@ async def test_every_node_reports_an_expired_static_token_until_it_is_revoked(
         await wait_until(lambda: login_problems(b) == ["error"], "the peer reports the refusal")
 
         await administer(a, "revoke", "ci")
-        monkeypatch.setattr(refused_logins, "_RELAYED_S", 0)
         await wait_until(lambda: not login_problems(a) + login_problems(b), "the problem ends")
 
 
@@ -788,11 +784,10 @@ def test_tokens_that_expire_together_are_counted_once() -> None:
     recount.assert_called_once()
 
 
+@pytest.mark.virtual_time
 async def test_workload_outlives_its_token_without_a_quorum(
     rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "RENEWAL_GRACE_MS", 600_000)
-    monkeypatch.setattr(workload_logins, "RENEWAL_GRACE_MS", 1_000)  # Clients then renew often.
     (secret := tmp_path / "secret").write_text(generate_cluster_secret())
     # The test observes the workload's connection to node a. The client would otherwise move to
     # node b at a random time, to spread the load or because node a has no quorum.
@@ -833,8 +828,5 @@ async def test_workload_outlives_its_token_without_a_quorum(
             with pytest.raises(Unauthenticated, match="expired"):
                 await read_status(connection_string_for(server, old))
 
-            monkeypatch.setattr(liveness, "RENEWAL_GRACE_MS", 0)
-            for each in cluster.up.values():
-                each.node.liveness._renewals_until_ns = 0
             assert (await hang_up).code == TokenExpired.code
             await registry.register("orders", host="127.0.0.1", port=80, wait=True)

@@ -19,10 +19,7 @@ from waypost._protocol.traffic import CallCounts, TrafficReport
 from waypost._server.features.diagnostics import missing
 from waypost.model import Instance
 
-
-@pytest.fixture(autouse=True)
-def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(missing, "WANTED_S", 0.001)
+pytestmark = pytest.mark.virtual_time
 
 
 def problems(server: LocalServer) -> dict[str, str]:

@@ -19,6 +19,8 @@ from waypost._server.features.traffic.rollouts import automatic, controller
 from waypost._server.registry.auth.principals import principal_of, using_principal
 from waypost.model import Instance
 
+pytestmark = pytest.mark.virtual_time
+
 
 class Web:
     """The service "web" on a secured node."""

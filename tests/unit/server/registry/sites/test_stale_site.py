@@ -8,15 +8,15 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
-from waypost._server import app
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.freshness import CUT_OFF_MS
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.fixture
-async def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+async def other(tmp_path: Path) -> AsyncIterator[Cluster]:
     """Yield a cluster of three nodes, of which only node a has restarted."""
-    monkeypatch.setattr(app, "LEADER_WAIT_NS", 0)
     async with Cluster(tmp_path / "other") as other:
         await other.start()
         await other.register("a", "undated")  # A node without data would wait for its peers.
