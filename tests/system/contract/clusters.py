@@ -1,7 +1,4 @@
-"""An in-process cluster for one engine, with its own thread and event loop.
-
-``run`` executes async tests on the same loop. Blocking code runs in other threads.
-"""
+"""An in-process cluster for one engine."""
 
 import asyncio
 import contextlib
@@ -35,10 +32,10 @@ _T = TypeVar("_T")
 class Cluster(clusters.Cluster):
     """Starts, breaks and repairs the nodes of any engine, so that the tests need no branches."""
 
-    def __init__(self, engine: Engine, directory: Path, settings: Settings) -> None:
+    def __init__(self, engine: Engine, directory: Path, **options: Any) -> None:
         self.engine, self.names = engine, engine.nodes
         self._etcd = EtcdServer(directory).start() if engine.name == "etcd" else None
-        options: dict[str, Any] = {"engine": engine.name, "settings": settings}
+        options["engine"] = engine.name
         if self._etcd is not None:
             options["etcd"] = EtcdSettings(endpoints=(self._etcd.endpoint,))
         if self._etcd is not None or not engine.is_durable:
@@ -46,29 +43,6 @@ class Cluster(clusters.Cluster):
         if self._etcd is not None or len(engine.nodes) == 1:
             options["initial_cluster"] = {}
         super().__init__(directory, engine.nodes, **options)
-        import_module("waypost._server.api.rest.app")  # The import would stall the nodes' loop.
-        self._loop = new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._thread.start()
-
-    # Called from the test's thread
-
-    def run(self, scenario: Coroutine[Any, Any, _T]) -> _T:
-        """Run a coroutine on the nodes' loop, and return its result."""
-        return asyncio.run_coroutine_threadsafe(scenario, self._loop).result()
-
-    def close(self) -> None:
-        """Stop the nodes, the loop and etcd."""
-        try:
-            self.run(self.heal())
-            self.run(self.stop())
-        finally:
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
-            if not self.up:  # Closing the loop would wait for the nodes that failed to stop.
-                self._loop.close()
-            if self._etcd is not None:
-                self._etcd.stop()
 
     # Access to the nodes
 
@@ -190,6 +164,37 @@ class Cluster(clusters.Cluster):
                 return False
         leaders = {node.leader for node in nodes}
         return not self.engine.has_leader or (len(leaders) == 1 and leaders <= self.up.keys())
+
+
+class ThreadedCluster(Cluster):
+    """A cluster on real time, with its own thread and event loop.
+
+    ``run`` executes async tests on the same loop. Blocking code runs in other threads.
+    """
+
+    def __init__(self, engine: Engine, directory: Path, settings: Settings) -> None:
+        super().__init__(engine, directory, settings=settings)
+        import_module("waypost._server.api.rest.app")  # The import would stall the nodes' loop.
+        self._loop = new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self._thread.start()
+
+    def run(self, scenario: Coroutine[Any, Any, _T]) -> _T:
+        """Run a coroutine on the nodes' loop, and return its result."""
+        return asyncio.run_coroutine_threadsafe(scenario, self._loop).result()
+
+    def close(self) -> None:
+        """Stop the nodes, the loop and etcd."""
+        try:
+            self.run(self.heal())
+            self.run(self.stop())
+        finally:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+            if not self.up:  # Closing the loop would wait for the nodes that failed to stop.
+                self._loop.close()
+            if self._etcd is not None:
+                self._etcd.stop()
 
 
 def ignoring_errors(attempt: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[object]]:

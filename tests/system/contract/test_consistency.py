@@ -67,6 +67,7 @@ async def test_linearizable_reads_keep_up_with_concurrent_writes(
             found = int((await cluster.versions(name, service)).get("o1", "-1"))
             assert at_least <= found
             latest.append(found)
+            await asyncio.sleep(0.000_1)  # A single node's read takes almost no virtual time.
 
     latest: list[int] = []
     await asyncio.gather(write(), *(read(name) for name in cluster.names))

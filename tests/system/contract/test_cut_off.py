@@ -10,7 +10,7 @@ import httpx2
 import pytest
 
 from tests.support.waiting import wait_until
-from tests.system.contract.clusters import Cluster
+from tests.system.contract.clusters import Cluster, ThreadedCluster
 from tests.system.contract.engines import REPLICATED, on
 from waypost._cli.main import commands
 from waypost._protocol import wire
@@ -116,6 +116,7 @@ async def test_cut_off_node_rejects_renewals_and_expires_nothing(
         received: set[int] = set()
         while not healing.done() or 200 not in received:
             received |= set((await renew_all(http, renewals)).values())
+            await asyncio.sleep(0.01)
         await healing
         assert received <= {200, 503}
         assert await incarnations(faulty, name, service) == before
@@ -192,7 +193,7 @@ async def test_index_from_an_earlier_registry_gets_current_index(
 
 @on(REPLICATED)
 def test_status_commands_exit_with_5_without_quorum(
-    fresh: Cluster, capsys: pytest.CaptureFixture[str]
+    fresh: ThreadedCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     name = fresh.names[0]
     node = fresh.up[name].node
