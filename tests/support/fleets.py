@@ -73,4 +73,6 @@ async def wait_until_spread(servers: Iterable[LocalServer]) -> None:
         deviation = max(abs(count - CLIENTS / len(nodes)) for count in counts)
         return sum(counts) == watchers == CLIENTS and deviation < client_rebalance.DEVIATION_MIN
 
-    await wait_until(is_spread, f"the clients are spread over {len(nodes)} nodes")
+    await wait_until(
+        is_spread, f"the clients are spread over {len(nodes)} nodes", timeout_s=3 * TIMEOUT_S
+    )

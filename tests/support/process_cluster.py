@@ -33,7 +33,6 @@ class ClusterProcesses:
     """
 
     def __init__(self, directory: Path, *options: str, network: Hosts | None = None) -> None:
-        self._directory = directory
         if network is None:
             ports = zip("abc", free_ports(3), strict=True)
             addresses = {name: f"127.0.0.1:{port}" for name, port in ports}
@@ -67,12 +66,6 @@ class ClusterProcesses:
         for node in self.nodes.values():
             node.wait_ready()
         return self
-
-    def join(self, name: str, seed: NodeProcess) -> NodeProcess:
-        """Start one more node, which joins through ``seed``."""
-        node = NodeProcess("--join", seed.address, name=name, directory=self._directory / name)
-        self.nodes[name] = node
-        return node.start()
 
     def stop(self) -> None:
         """Kill all nodes."""

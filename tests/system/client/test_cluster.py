@@ -16,10 +16,12 @@ from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
 from waypost.errors import Unauthenticated
 
+pytestmark = pytest.mark.virtual_time
+
 WRITE_PAUSE_S = 0.02
 """The pause between writes, which spreads them over the failure of a node."""
 TTL_S = 2
-"""A lease that really elapses during an outage, but not during a stall of a busy machine."""
+"""A lease that elapses during an outage."""
 
 
 @asynccontextmanager

@@ -1,25 +1,26 @@
 """Tests for providers and consumers while the registry is killed and restarted."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
 import waypost
-from tests.support.processes import NodeProcess, ProviderProcess
+from tests.support.virtual_processes import start_node, start_provider
 from tests.support.waiting import wait_until
-from waypost._client import live_views
+from tests.virtual.programs import Node
 from waypost._client.registry import Registry
 from waypost.model import Change
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.fixture(params=["in memory", "durable"])
-def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NodeProcess]:
-    data_dir = tmp_path / "data" if request.param == "durable" else None
-    server = NodeProcess(directory=data_dir).start()
+async def server(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Node]:
+    server = await start_node(tmp_path if request.param == "durable" else None)
     yield server
-    server.kill()
+    assert not server.world.errors
 
 
 class WatchLog:
@@ -58,13 +59,13 @@ async def wait_for_reconnect(registry: Registry) -> None:
     await wait_until(is_restored, "the client has restored its registrations")
 
 
-async def test_checks_are_restored_with_their_instance(server: NodeProcess) -> None:
+async def test_checks_are_restored_with_their_instance(server: Node) -> None:
     async with waypost.connect(server.address, cache_dir=None) as provider:
-        dead = waypost.Check(tcp="127.0.0.1:1")
+        dead = waypost.Check(tcp=f"{server.world.main.machine.ip}:1")
         await provider.register("orders", port=1, checks=[dead])
 
-        await asyncio.to_thread(server.kill)
-        await asyncio.to_thread(server.start)
+        server.process.kill()
+        await server.start()
         await wait_for_reconnect(provider)
 
         (record,) = (await provider.resolve("orders", health="any")).records
@@ -72,9 +73,7 @@ async def test_checks_are_restored_with_their_instance(server: NodeProcess) -> N
 
 
 @pytest.mark.parametrize("ending", ["kill", "stop"])
-async def test_restart_neither_removes_nor_duplicates_instances(
-    server: NodeProcess, ending: str
-) -> None:
+async def test_restart_neither_removes_nor_duplicates_instances(server: Node, ending: str) -> None:
     async with (
         waypost.connect(server.address, cache_dir=None) as provider,
         waypost.connect(server.address, cache_dir=None) as consumer,
@@ -85,10 +84,13 @@ async def test_restart_neither_removes_nor_duplicates_instances(
         reading = asyncio.create_task(log.read(consumer.watch("orders")))
         assert {await log.next() for _ in registrations} == {("up", f"o{p}") for p in (1, 2, 3)}
 
-        await asyncio.to_thread(getattr(server, ending))
+        if ending == "kill":
+            server.process.kill()
+        else:
+            await server.process.terminate()
         assert {orders.pick().port for _ in range(50)} <= {1, 2, 3}
         assert len((await consumer.resolve("orders")).instances) == 3
-        await asyncio.to_thread(server.start)
+        await server.start()
         await wait_for_reconnect(provider)
         await wait_for_reconnect(consumer)
 
@@ -112,54 +114,43 @@ async def test_restart_neither_removes_nor_duplicates_instances(
 
 
 async def test_provider_that_dies_during_an_outage_is_reported_down(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(live_views, "HOLD_S", 0.5)
-    server = NodeProcess().start()
-    provider = ProviderProcess(server.address, "orders", "o1")
+    server = await start_node()
+    provider = await start_provider(server, "o1")
 
-    try:
-        provider.wait_registered()
-        async with waypost.connect(server.address, cache_dir=None) as consumer:
-            watch = consumer.watch("orders")
-            assert (await anext(watch)).kind == "up"
-            await asyncio.to_thread(server.kill)
-            await asyncio.to_thread(provider.kill)
-            orders = consumer.service("orders")
-            assert orders.pick().id == "o1", "the cached view must still have the instance"
+    async with waypost.connect(server.address, cache_dir=None) as consumer:
+        watch = consumer.watch("orders")
+        assert (await anext(watch)).kind == "up"
+        server.process.kill()
+        provider.process.kill()
+        orders = consumer.service("orders")
+        assert orders.pick().id == "o1", "the cached view must still have the instance"
 
-            await asyncio.to_thread(server.start)
+        await server.start()
 
-            while (change := await anext(watch)).kind != "down":
-                assert change.record.suspect
-            assert orders.instances == ()
-            assert (await consumer.resolve("orders")).instances == ()
-            assert caplog.text.count("the registry may have lost data") == 1
-    finally:
-        provider.kill()
-        server.kill()
+        while (change := await anext(watch)).kind != "down":
+            assert change.record.suspect
+        assert orders.instances == ()
+        assert (await consumer.resolve("orders")).instances == ()
+        assert caplog.text.count("the registry may have lost data") == 1
 
 
 async def test_killed_provider_is_not_picked_during_its_grace_period() -> None:
-    server = NodeProcess().start()
-    provider = ProviderProcess(server.address, "orders", "o1", grace=30)
+    server = await start_node()
+    provider = await start_provider(server, "o1", grace=30)
 
-    try:
-        provider.wait_registered()
-        async with waypost.connect(server.address, cache_dir=None) as consumer:
-            stays = await consumer.register("orders", port=1, id="stays")
-            orders = consumer.service("orders")
-            await orders.ready()
-            assert {i.id for i in orders.instances} == {"o1", "stays"}
-            watch = consumer.watch("orders")
-            assert {(await anext(watch)).kind for _ in range(2)} == {"up"}
+    async with waypost.connect(server.address, cache_dir=None) as consumer:
+        stays = await consumer.register("orders", port=1, id="stays")
+        orders = consumer.service("orders")
+        await orders.ready()
+        assert {i.id for i in orders.instances} == {"o1", "stays"}
+        watch = consumer.watch("orders")
+        assert {(await anext(watch)).kind for _ in range(2)} == {"up"}
 
-            await asyncio.to_thread(provider.kill)
-            change = await anext(watch)
+        provider.process.kill()
+        change = await anext(watch)
 
-            assert (change.kind, change.record.suspect) == ("changed", True)
-            # The view has its own watch, whose change may arrive in a later read.
-            await wait_until(lambda: orders.instances == (stays.instance,), "the view omits o1")
-    finally:
-        provider.kill()
-        server.kill()
+        assert (change.kind, change.record.suspect) == ("changed", True)
+        # The view has its own watch, whose change may arrive in a later read.
+        await wait_until(lambda: orders.instances == (stays.instance,), "the view omits o1")

@@ -10,12 +10,12 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
 from waypost._protocol.wire import ClusterRequest
-from waypost._server.cluster import peer_health, snapshot_transfer
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.snapshot_transfer import SnapshotSender
-from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
+
+pytestmark = pytest.mark.virtual_time
 
 
 async def take_snapshot(cluster: Cluster, name: str) -> None:
@@ -155,14 +155,8 @@ def flip_a_bit(path: Path) -> None:
     ("snapshots", "damage"), [(1, flip_a_bit), (2, flip_a_bit), (2, Path.unlink)]
 )
 async def test_damaged_snapshot_is_replaced_for_a_joining_node(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    snapshots: int,
-    damage: Callable[[Path], None],
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, snapshots: int, damage: Callable[[Path], None]
 ) -> None:
-    monkeypatch.setattr(state_snapshots, "_PAUSE_S", 0)
-    monkeypatch.setattr(snapshot_transfer, "RESEND_DELAYS_S", (0.02,))
     async with Cluster(tmp_path, spares="d") as cluster:
         await cluster.launch("a", initial_cluster={})
         for instance_id in ("before", "later")[:snapshots]:
@@ -190,8 +184,6 @@ async def test_lagging_learner_is_reported_until_it_catches_up(
         problems = cluster.up["a"].node.problems.current()
         return [problem.subject for problem in problems if problem.kind == "MemberBehind"]
 
-    monkeypatch.setattr(peer_health, "BEHIND_NS", 200_000_000)
-    monkeypatch.setattr(peer_health, "REPORT_EVERY_S", 0.05)
     async with Cluster(tmp_path, spares="d") as cluster:
         await cluster.launch("a", initial_cluster={})
         await cluster.register("a", "before")

@@ -8,24 +8,22 @@ import pytest
 
 import waypost
 from tests.support.clusters import Cluster
-from tests.support.fleets import CLIENTS, enforce, fleet, rebalance_quickly, wait_until_spread
+from tests.support.fleets import CLIENTS, enforce, fleet, wait_until_spread
 from tests.support.secured import connected, connection_string_for
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._server.cluster import peer_nodes
+from waypost._server.cluster.peer_nodes import NEAR_NS
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import PeerLink, Peers
 
-NEAR_NS = 100_000_000
-"""All nodes share one event loop, which can delay every round trip on a busy machine."""
+pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
-    rebalance_quickly(monkeypatch)
-    monkeypatch.setattr(peer_nodes, "NEAR_NS", NEAR_NS)
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     (tmp_path / "secret").write_text(generate_cluster_secret())
     async with Cluster(tmp_path, spares="de", secret_file=str(tmp_path / "secret")) as cluster:
         await cluster.start()

@@ -21,6 +21,8 @@ from waypost._server.transport.peer_frames import Claim
 from waypost.errors import Invalid
 from waypost.model import Instance
 
+pytestmark = pytest.mark.virtual_time
+
 CLAIM = Claim("00000000000000ff", "a")
 
 

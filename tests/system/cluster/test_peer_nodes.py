@@ -1,4 +1,4 @@
-"""Tests for in-process clusters that use real disks and loopback connections."""
+"""Tests for the cooperation of the members of a cluster."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -10,7 +10,6 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
-from waypost._consensus.core.settings import Settings
 from waypost._protocol.wire import ClusterRequest, Resolve
 from waypost._server.app import Server
 from waypost._server.cluster import peer_nodes
@@ -19,12 +18,10 @@ from waypost._server.registry.views.unfiltered import LocalView
 from waypost.errors import Invalid, TooStale, Unavailable
 from waypost.model import Instance
 
-LONG_TIMEOUTS = Settings(election=1_000_000_000, heartbeat=100_000_000)
-"""A busy machine causes no election, but a node that disconnects is still replaced quickly."""
+pytestmark = pytest.mark.virtual_time
 
 
 LEASE_MS = 3_000
-"""A lease that must really elapse. It is long enough to outlast the pauses of a busy machine."""
 RENEWAL_INTERVAL_S = 0.1
 
 
@@ -35,7 +32,7 @@ def engine() -> str:
 
 @pytest.fixture
 async def cluster(tmp_path: Path, engine: str) -> AsyncIterator[Cluster]:
-    async with Cluster(tmp_path, engine=engine, settings=LONG_TIMEOUTS) as cluster:
+    async with Cluster(tmp_path, engine=engine) as cluster:
         await cluster.start()
         yield cluster
 

@@ -21,6 +21,8 @@ from waypost._server.features.checks.assignment import (
 )
 from waypost.model import Instance
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def test_localhost_check_runs_on_the_node_of_its_instance(
     tmp_path: Path,

@@ -17,6 +17,7 @@ from waypost.errors import Denied, UnknownInstance
 from waypost.model import Instance
 
 
+@pytest.mark.virtual_time
 async def test_three_sites_match_a_model_under_random_changes(network: SiteNetwork) -> None:
     links = {name: await network.relay() for name in "abc"}
     sites = {
@@ -52,6 +53,7 @@ async def test_three_sites_match_a_model_under_random_changes(network: SiteNetwo
         )
 
 
+@pytest.mark.virtual_time
 async def test_remote_instances_appear_before_the_last_local_one_goes(network: SiteNetwork) -> None:
     a, b, _ = await network.pair()
     watch = (await network.client(a)).watch("orders")
@@ -65,6 +67,7 @@ async def test_remote_instances_appear_before_the_last_local_one_goes(network: S
     assert b.registry.unfiltered.revision == revision
 
 
+@pytest.mark.virtual_time
 async def test_real_service_name_takes_precedence_over_a_site_suffix(network: SiteNetwork) -> None:
     a, b, _ = await network.pair()
     await b.register("team/pay", "p")
@@ -82,6 +85,7 @@ async def test_real_service_name_takes_precedence_over_a_site_suffix(network: Si
     assert len((await client.services("b")).services) == 2
 
 
+@pytest.mark.virtual_time
 async def test_cut_link_keeps_the_copy_and_reports_its_age(network: SiteNetwork) -> None:
     a, b, link = await network.pair()
     client = await network.client(a)
@@ -108,6 +112,7 @@ async def test_cut_link_keeps_the_copy_and_reports_its_age(network: SiteNetwork)
     await wait_until(lambda: view.records == (), "the removal is copied")
 
 
+@pytest.mark.virtual_time
 async def test_instances_are_retained_briefly_after_remote_data_loss(network: SiteNetwork) -> None:
     a, _, link = await network.pair()
     view, empty = (await network.client(a)).service("orders.b"), await network.site("b")
@@ -121,6 +126,7 @@ async def test_instances_are_retained_briefly_after_remote_data_loss(network: Si
     await wait_until(lambda: ids(view.records) == ["new"], "the old instance is dropped")
 
 
+@pytest.mark.virtual_time
 async def test_reconnected_consumer_learns_of_remote_removals(network: SiteNetwork) -> None:
     a, b, _ = await network.pair()
     await b.register("pay", "p")
@@ -136,6 +142,7 @@ async def test_reconnected_consumer_learns_of_remote_removals(network: SiteNetwo
     await wait_until(lambda: view.records == (), "the view has the removal")
 
 
+@pytest.mark.virtual_time
 async def test_second_address_of_a_site_adds_no_duplicates(network: SiteNetwork) -> None:
     b, back = await network.site("b"), await network.relay()
     await b.register("orders", "far")
@@ -150,6 +157,7 @@ async def test_second_address_of_a_site_adds_no_duplicates(network: SiteNetwork)
     assert ids((await (await network.client(a)).resolve("orders")).records) == ["far"]
 
 
+@pytest.mark.virtual_time
 async def test_drain_waits_for_the_links_of_other_sites(network: SiteNetwork) -> None:
     a, b, _ = await network.pair()
     drained = await b.registry.drain("orders", "far", 60_000)
@@ -158,6 +166,7 @@ async def test_drain_waits_for_the_links_of_other_sites(network: SiteNetwork) ->
     assert (await a.request("/api/v1/services/orders.b")).json()["instances"] == []
 
 
+@pytest.mark.virtual_time
 async def test_last_local_instance_can_be_undrained_during_a_cut(network: SiteNetwork) -> None:
     a, _, link = await network.pair()
     await a.registry.drain("orders", "near", 1_000)
@@ -181,6 +190,7 @@ async def test_drain_of_a_remote_instance_names_its_site(network: SiteNetwork) -
     assert b"registered at site b" in (await process.communicate())[1]
 
 
+@pytest.mark.virtual_time
 async def test_site_link_copies_only_what_its_token_may_resolve(network: SiteNetwork) -> None:
     b = await network.site("b", secured=True)
     admin = await network.client(connection_string_for(b, await allow(b, "p", register=("*",))))
@@ -206,6 +216,7 @@ async def test_site_link_copies_only_what_its_token_may_resolve(network: SiteNet
     await wait_until(lambda: names() == ["orders", "secret"], "the new token is used")
 
 
+@pytest.mark.virtual_time
 async def test_site_names_do_not_bypass_local_grants(network: SiteNetwork) -> None:
     a, _, _ = await network.pair(secured=True)
     allowed = await allow(a, "web", resolve=("orders",))
@@ -250,6 +261,7 @@ async def test_site_names_do_not_bypass_local_grants(network: SiteNetwork) -> No
     assert ids(each.record for each in reported) == ["far", "far"]
 
 
+@pytest.mark.virtual_time
 async def test_instance_id_is_stable_when_another_link_fails(network: SiteNetwork) -> None:
     b, c = await network.site("b"), await network.site("c")
     for site in (b, c):
@@ -265,6 +277,7 @@ async def test_instance_id_is_stable_when_another_link_fails(network: SiteNetwor
     await wait_until(lambda: ids(view.records) == ["one"], "the unreachable site is used")
 
 
+@pytest.mark.virtual_time
 async def test_consumer_keeps_remote_instances_across_a_node_restart(network: SiteNetwork) -> None:
     b, relay = await network.site("b"), await network.relay()
     await b.register("orders", "far")
@@ -308,6 +321,7 @@ async def test_copying_a_large_site_does_not_stall_the_node(network: SiteNetwork
     assert len(counts) > 10
 
 
+@pytest.mark.virtual_time
 async def test_each_name_has_the_split_of_the_site_that_serves_it(network: SiteNetwork) -> None:
     a, b, _ = await network.pair()
     await b.features.routing.set_split("orders", {"far": 100})

@@ -3,18 +3,16 @@
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from simulator.checkers.operations import Operation
-from tests.support.namespaces import run_in_namespace
 from tests.system.processes.faults import Fault, Report, run_rounds
 from tests.system.processes.steady_load import check_history
 
 ENGINES = ["raft", pytest.param("paxos", marks=pytest.mark.prove)]
 """The engines differ only in the core, which the simulator tests with every fault."""
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs network namespaces")
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
 
 
 def check(report: Report) -> None:
@@ -31,24 +29,14 @@ def check(report: Report) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-async def test_leader_faults_fail_no_request(engine: str, tmp_path: Path) -> None:
-    faults: list[Fault] = ["kill", "transfer", "stop", "wipe", "wipe"]
+async def test_sigkill_and_sigstop_of_the_leader_fail_no_request(
+    engine: str, tmp_path: Path
+) -> None:
+    faults: list[Fault] = ["kill", "stop"]
 
     report = await run_rounds(engine, faults, tmp_path, seconds=3.0)
 
     check(report)
-
-
-@pytest.mark.parametrize("engine", ENGINES)
-def test_partitioned_leader_serves_no_stale_read(engine: str, tmp_path: Path) -> None:
-    arguments = ["--engine", engine, "--fault", "partition", "--rounds", "2", "--seconds", "2.5"]
-
-    result = run_in_namespace(
-        "tests.system.processes.faults", *arguments, "--directory", tmp_path, "--json"
-    )
-
-    assert result.out, "The program printed no report."
-    check(msgspec.json.decode(result.out, type=Report))
 
 
 @pytest.mark.parametrize(

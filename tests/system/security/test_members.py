@@ -121,15 +121,12 @@ async def writing(cluster: Cluster) -> AsyncIterator[None]:
         while not is_stopped:
             await cluster.up[name].registry.register(instance, ttl_ms=0)
 
-    with pytest.MonkeyPatch.context() as patch:
-        for limit in ("CONNECT_S", "REPLACE_S"):  # A busy machine stalls for longer than these.
-            patch.setattr(f"waypost._server.transport.peers.{limit}", 3.0)
-        async with asyncio.TaskGroup() as group:
-            for name in cluster.up:
-                group.create_task(write(name))
-            yield
-            await wait_for_links(cluster)
-            is_stopped = True
+    async with asyncio.TaskGroup() as group:
+        for name in cluster.up:
+            group.create_task(write(name))
+        yield
+        await wait_for_links(cluster)
+        is_stopped = True
 
 
 async def try_to_replace(cluster: Cluster, old: str, new: str) -> bool:
@@ -139,10 +136,7 @@ async def try_to_replace(cluster: Cluster, old: str, new: str) -> bool:
     return False
 
 
-LONG_ELECTIONS = {"settings": replace(LAN, election=5_000_000_000)}
-"""An election on a busy machine would also fail a write without an origin."""
-
-
+@pytest.mark.virtual_time
 async def test_invite_admits_one_machine_with_one_name(tmp_path: Path) -> None:
     async with Cluster(tmp_path, "", spares="abcd") as cluster:
         await cluster.launch("a", must_be_secured=True)
@@ -168,6 +162,7 @@ async def test_invite_admits_one_machine_with_one_name(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.virtual_time
 async def test_removed_node_learns_only_of_its_removal(tmp_path: Path) -> None:
     async with Cluster(tmp_path, spares="de") as cluster:
         await cluster.launch(**secret(cluster))
@@ -188,9 +183,10 @@ async def test_removed_node_learns_only_of_its_removal(tmp_path: Path) -> None:
         assert set(removed.catalog.service("orders")) == {"before"}
 
 
+@pytest.mark.virtual_time
 async def test_rotation_fails_no_write_and_rejects_the_old_secret(tmp_path: Path) -> None:
     async with Cluster(tmp_path, spares="de") as cluster:
-        await cluster.launch(**secret(cluster), **LONG_ELECTIONS)
+        await cluster.launch(**secret(cluster))
         await wait_for_links(cluster)
         a, token = cluster.up["a"], await allow(cluster.up["a"], "orders")
         old_connection_string, old_operator, attacker = (
@@ -224,6 +220,7 @@ async def test_rotation_fails_no_write_and_rejects_the_old_secret(tmp_path: Path
         assert await is_accepted(cluster, attacker), "The new secret must be sufficient."
 
 
+@pytest.mark.virtual_time
 async def test_learner_gets_the_new_secret_only_if_named(
     tmp_path: Path,
 ) -> None:
@@ -245,6 +242,7 @@ async def test_learner_gets_the_new_secret_only_if_named(
         assert a.node.fingerprint not in [each.fingerprint for each in attacker.keys.trusted]
 
 
+@pytest.mark.virtual_time
 async def test_learner_cannot_send_a_secret_to_another_learner(tmp_path: Path) -> None:
     async with Cluster(tmp_path, "", spares="abc") as cluster:
         await cluster.launch("a", must_be_secured=True)
@@ -267,9 +265,10 @@ async def test_learner_cannot_send_a_secret_to_another_learner(tmp_path: Path) -
         assert not victim.keys.staged
 
 
+@pytest.mark.virtual_time
 async def test_only_one_of_two_concurrent_rotations_succeeds(tmp_path: Path) -> None:
     async with Cluster(tmp_path, spares="de") as cluster:
-        await cluster.launch(**secret(cluster), **LONG_ELECTIONS)
+        await cluster.launch(**secret(cluster))
         await wait_for_links(cluster)
         async with connected(
             cluster.up["a"], connection_string_for(cluster.up["a"]).partition("@")[0]
@@ -286,6 +285,7 @@ async def test_only_one_of_two_concurrent_rotations_succeeds(tmp_path: Path) -> 
         assert cluster.up["a"].node.catalog.trust.fingerprint == cluster.up["c"].node.fingerprint
 
 
+@pytest.mark.virtual_time
 async def test_change_of_settings_is_applied_once_if_the_leader_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -309,6 +309,7 @@ async def test_change_of_settings_is_applied_once_if_the_leader_is_lost(
         assert identities.by_name["orders"] == applied
 
 
+@pytest.mark.virtual_time
 async def test_rotation_is_confirmed_despite_an_access_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,6 +329,7 @@ async def test_rotation_is_confirmed_despite_an_access_change(
             assert (await operator.frame())[0] == wire.ALLOWED
 
 
+@pytest.mark.virtual_time
 async def test_replaying_an_old_reopening_does_not_open_a_node(tmp_path: Path) -> None:
     async with Cluster(tmp_path, "", spares="abcd") as cluster:
         await cluster.launch("a", must_be_secured=True)
@@ -342,9 +344,10 @@ async def test_replaying_an_old_reopening_does_not_open_a_node(tmp_path: Path) -
         assert was_open == [False, False]
 
 
+@pytest.mark.virtual_time
 async def test_rotation_can_exclude_a_stolen_member(tmp_path: Path) -> None:
     async with Cluster(tmp_path, spares="de") as cluster:
-        await cluster.launch(**secret(cluster), **LONG_ELECTIONS)
+        await cluster.launch(**secret(cluster))
         await wait_for_links(cluster)
         await cluster.stop("c")
         a = cluster.up["a"]
@@ -357,9 +360,10 @@ async def test_rotation_can_exclude_a_stolen_member(tmp_path: Path) -> None:
         await cluster.register("b", "after")
 
 
+@pytest.mark.virtual_time
 async def test_member_that_missed_a_rotation_entry_rejoins(tmp_path: Path) -> None:
     async with Cluster(tmp_path, spares="de") as cluster:
-        await cluster.launch(**secret(cluster), **LONG_ELECTIONS)
+        await cluster.launch(**secret(cluster))
         await cluster.register("c", "before")
         new, a = ClusterSecret(generate_cluster_secret()), cluster.up["a"].node
         for each in cluster.up.values():
@@ -376,11 +380,12 @@ async def test_member_that_missed_a_rotation_entry_rejoins(tmp_path: Path) -> No
         assert cluster.up["c"].node.fingerprint == new.fingerprint
 
 
+@pytest.mark.virtual_time
 async def test_cluster_is_secured_and_reopened_without_failures(
     tmp_path: Path,
 ) -> None:
     async with Cluster(tmp_path, spares="de") as cluster:
-        await cluster.launch(**LONG_ELECTIONS)
+        await cluster.launch()
         await wait_for_links(cluster)
         a = cluster.up["a"]
         async with connected(cluster.up["c"], "") as anonymous:
@@ -421,6 +426,7 @@ async def test_cluster_is_secured_and_reopened_without_failures(
             await administer(a, "secure")
 
 
+@pytest.mark.virtual_time
 async def test_cluster_is_secured_without_sending_the_secret(
     tmp_path: Path,
 ) -> None:
@@ -443,6 +449,7 @@ async def test_cluster_is_secured_without_sending_the_secret(
         assert secret_path(tmp_path / "c").read_text() == (tmp_path / "secret").read_text()
 
 
+@pytest.mark.virtual_time
 async def test_member_rejoins_after_all_others_were_replaced(
     tmp_path: Path,
 ) -> None:
@@ -467,6 +474,7 @@ async def test_member_rejoins_after_all_others_were_replaced(
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
+@pytest.mark.virtual_time
 async def test_forged_epoch_is_accepted_only_by_an_open_registry(
     tmp_path: Path, is_secured: bool
 ) -> None:
@@ -489,6 +497,7 @@ async def test_forged_epoch_is_accepted_only_by_an_open_registry(
             )
 
 
+@pytest.mark.virtual_time
 async def test_restore_keeps_tokens_valid_only_with_the_secret(
     tmp_path: Path,
 ) -> None:
@@ -530,7 +539,8 @@ async def test_keys_are_never_synced_on_the_event_loop(
         fsync(file)
 
     async with Cluster(tmp_path, spares="de") as cluster:
-        await cluster.launch(**LONG_ELECTIONS)
+        # This test needs real threads, and a busy machine must not cause an election.
+        await cluster.launch(settings=replace(LAN, election=5_000_000_000))
         await wait_for_links(cluster)
         monkeypatch.setattr(os, "fsync", record)
 

@@ -2,14 +2,20 @@
 
 import asyncio
 import json
+import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import waypost
-from tests.support.process_cluster import ClusterProcesses, linearizable
+from tests.support.clusters import Cluster
+from tests.support.process_cluster import linearizable
 from tests.support.processes import Cli
-from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.virtual_time
 
 CLOCK_TICK_S = 0.01
 """The history has a resolution of 1 ms, so this pause separates two timestamps."""
@@ -21,12 +27,13 @@ async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> 
         assert result.code == 0, result
         return list(map(json.loads, result.out.splitlines()))
 
-    with ClusterProcesses(tmp_path) as cluster:
-        a, b, _ = cluster.nodes.values()
-        async with waypost.connect(a.address, cache_dir=None, timeout=TIMEOUT_S) as registry:
+    async with Cluster(tmp_path, spares="d") as cluster:
+        await cluster.start()
+        a, b, _, joined = cluster.addresses.values()
+        async with waypost.connect(a, cache_dir=None) as registry:
             async with registry.register("orders", id="o-1", port=1) as registration:
                 await registration.set_health("warning", "no database")
-                during_warning = datetime.now(UTC).isoformat()
+                during_warning = datetime.fromtimestamp(time.time(), UTC).isoformat()
                 await asyncio.sleep(CLOCK_TICK_S)
             meta = dict.fromkeys(map(str, range(60)), "x" * 500)
             for port in range(1, 41):
@@ -35,21 +42,22 @@ async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> 
                 )
         # A restart drops the log before the snapshot.
         await wait_until(
-            lambda: all(any(node.directory.rglob("snap*.snap")) for node in cluster.nodes.values()),
+            lambda: all(any((tmp_path / name).rglob("snap*.snap")) for name in cluster.up),
             "every node has written a snapshot",
         )
-        cluster.stop()
-        joined = cluster.start().join("d", a)
-        await cluster.wait_for_members("abcd")
-        for address in cluster.addresses:
+        await cluster.kill(*cluster.up)
+        await cluster.start()
+        await cluster.start("d", seeds=(a,))
+        await cluster.wait_for_voters("abcd")
+        for address in cluster.addresses.values():
             await linearizable(address, "orders")
 
         first, *others = [
             await run(address, "history", "orders", "--since", "2h")
-            for address in cluster.addresses
+            for address in cluster.addresses.values()
         ]
-        (past,) = await run(joined.address, "resolve", "orders", "--at", during_warning)
-        (top,) = await run(b.address, "top")
+        (past,) = await run(joined, "resolve", "orders", "--at", during_warning)
+        (top,) = await run(b, "top")
 
     assert others == [first] * 3
     assert [(each["kind"], each["protocol"]) for each in first] == [

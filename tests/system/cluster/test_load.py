@@ -6,15 +6,19 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.support.process_cluster import ClusterProcesses, RawConnection
-from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.support.clusters import Cluster
+from tests.support.process_cluster import RawConnection
+from tests.support.waiting import wait_until
 from waypost._protocol import wire
+
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_load_weights_reach_consumers_on_other_nodes(tmp_path: Path) -> None:
-    with ClusterProcesses(tmp_path) as cluster:
-        first, *others = cluster.addresses
-        async with waypost.connect(first, cache_dir=None, timeout=TIMEOUT_S) as consumer:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        first, *others = cluster.addresses.values()
+        async with waypost.connect(first, cache_dir=None) as consumer:
             for name in "ab":
                 await consumer.register("orders", port=1, id=name)
             await (orders := consumer.service("orders")).ready()
