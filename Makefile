@@ -12,8 +12,10 @@ unexport PYTHONDONTWRITEBYTECODE
 # The tests spend most of their time waiting, so there are more workers than cores.
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup $(ONLY)
 WORKERS ?= 6
-# Schemathesis is slow to import, and only test-interop needs it.
-LIGHT = -p no:schemathesis
+# Forked workers share one collection of the tests, but forking is safe only on Linux.
+FORKED = $(BIN)/python -m pytest --forks=$(WORKERS) $(ONLY)
+# These plugins are slow to import. Only test-interop needs one of them, Schemathesis.
+LIGHT = -p no:schemathesis -p no:faker -p no:anyio
 
 .PHONY: help demo demo-cluster demo-apis shop docs images
 .PHONY: test test-system test-interop test-long test-all test-floors test-wine matrix prove bench dist lock format clean
@@ -63,7 +65,7 @@ $(VENV)/.xds-decoder: $(VENV)/.made pyproject.toml $(LOCK)
 	echo ../../xds-decoder > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/xds-decoder.pth"
 	@touch $@
 
-# Compile the modules of 'make test' once, or its workers would all do so at the same time.
+# Compile the modules of 'make test' in advance, so that two cores share the work.
 # The run of the tests reports any error.
 $(VENV)/.tests: $(VENV)/.dev
 	@for half in tests/unit/server 'tests/unit --ignore=tests/unit/server'; do \
@@ -102,7 +104,7 @@ images: $(STAMP)  ## Update the diagrams and screenshots of the docs (needs Grap
 	$(BIN)/python -m tests.system.console.screenshots --docs docs/images
 
 test: $(VENV)/.tests  ## Run the unit tests, which need only Python (a few minutes)
-	$(PYTEST) $(LIGHT) tests/unit -m "not prove"
+	$(if $(filter Linux,$(shell uname)),$(FORKED),$(PYTEST)) $(LIGHT) tests/unit -m "not prove"
 
 # Many of these tests start several servers. With more workers, two cores make them time out.
 test-system test-interop: WORKERS = 4

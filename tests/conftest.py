@@ -15,6 +15,7 @@ pytest_plugins = [
     "tests.support.async_runner",
     "tests.support.network_guard.plugin",
     "tests.virtual.plugin",
+    "tests.support.forked_workers",
 ]
 
 LONGEST = "interop/dns/test_outage.py"
@@ -40,6 +41,9 @@ _TESTS = Path(__file__).parent.as_posix()
 settings.register_profile("waypost", deadline=None, max_examples=30, derandomize=True)
 settings.register_profile("explore", deadline=None, max_examples=300)
 settings.load_profile("waypost")
+
+# With the default threshold, the collector spends 3% of a run on objects that are still in use.
+gc.set_threshold(50_000)
 
 # A shell starts background jobs with SIGINT ignored, and subprocesses would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.network_guard import sitecustomize as guard
 
+_FOLDER = pytest.StashKey[Path]()
 _LOG = pytest.StashKey[IO[str]]()
 
 
@@ -19,10 +20,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # On Windows, other processes could not open a NamedTemporaryFile.
     folder = tempfile.TemporaryDirectory(prefix="network-guard-")
     config.add_cleanup(folder.cleanup)
-    log = Path(folder.name, "log").open("w+", encoding="utf-8")  # noqa: SIM115
-    config.stash[_LOG] = log
-    config.add_cleanup(log.close)
-    os.environ[guard.LOG_VARIABLE] = log.name
+    config.stash[_FOLDER] = Path(folder.name)
+    open_log(config)
     os.environ[guard.NAMESPACE_VARIABLE] = guard.network_namespace()
     paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
@@ -30,6 +29,17 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "blocked_hosts(*hosts): expects the network guard to block these hosts"
     )
+
+
+def open_log(config: pytest.Config) -> None:
+    """Give this process and its subprocesses their own log of blocked attempts."""
+    log = (config.stash[_FOLDER] / str(os.getpid())).open("a+", encoding="utf-8")
+    if _LOG in config.stash:  # A forked worker also reports the attempts during the collection.
+        log.write(Path(config.stash[_LOG].name).read_text(encoding="utf-8"))
+        log.seek(0)
+    config.stash[_LOG] = log
+    config.add_cleanup(log.close)
+    os.environ[guard.LOG_VARIABLE] = log.name
 
 
 @pytest.hookimpl(wrapper=True)
