@@ -24,7 +24,9 @@ _reserved: deque[socket.socket] = deque()
 def free_ports(count: int) -> list[int]:
     """Reserve and return ``count`` unused loopback ports."""
     found: set[int] = set()
-    for port in Random().sample(range(FIRST, LAST), LAST - FIRST):
+    rng = Random()
+    for _ in range(LAST - FIRST):
+        port = rng.randrange(FIRST, LAST)
         if port // 1000 % 2:
             # Use only ports 20000-20999, 22000-22999 and so on. A node also serves Nacos gRPC on
             # its HTTP port plus 1000, so the ranges in between must stay free.

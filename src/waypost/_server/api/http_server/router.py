@@ -32,15 +32,18 @@ _Route = TypeVar("_Route", bound=AnyRoute)
 class PathRoutes(Generic[_Route]):
     """The routes that share one path, keyed by method."""
 
-    __slots__ = ("methods", "names", "path", "pattern")
+    __slots__ = ("methods", "names", "path")
 
-    def __init__(self, path: str, patterns: Mapping[str, str]) -> None:
+    def __init__(self, path: str) -> None:
         self.path = path
         self.methods: dict[str, _Route] = {}
+        self.names: list[str] = _PARAMETER.findall(path)
+
+    def pattern(self, patterns: Mapping[str, str]) -> str:
+        """Return the regular expression for the path, with one group for each parameter."""
         # The items at odd positions are parameter names, and the others are literal text.
-        parts = _PARAMETER.split(path)
-        self.names = parts[1::2]
-        self.pattern = "".join(
+        parts = _PARAMETER.split(self.path)
+        return "".join(
             f"({patterns.get(part, _SEGMENT)})" if position % 2 else re.escape(part)
             for position, part in enumerate(parts)
         )
@@ -61,14 +64,15 @@ class Router(Generic[_Route]):
         for route in routes:
             resource = self.resources.get(route.path)
             if resource is None:
-                resource = self.resources[route.path] = PathRoutes(route.path, patterns)
+                resource = self.resources[route.path] = PathRoutes(route.path)
             assert route.method not in resource.methods, route
             resource.methods[route.method] = route
         self._plain = {path: each for path, each in self.resources.items() if not each.names}
         others = [each for each in self.resources.values() if each.names]
         others.sort(key=lambda each: -each.path.index("{"))
         # One expression tries all paths. The last group that matched identifies the path.
-        self._match = re.compile("|".join(each.pattern for each in others), re.DOTALL).fullmatch
+        expression = "|".join(each.pattern(patterns) for each in others)
+        self._match = re.compile(expression, re.DOTALL).fullmatch
         self._by_last_group: dict[int | None, tuple[PathRoutes[_Route], int]] = {}
         """The routes of each path with parameters, and the number of groups before its own."""
         before = 0
