@@ -5,6 +5,7 @@ import inspect
 import pkgutil
 import textwrap
 from collections.abc import Callable, Iterator
+from functools import cache
 from importlib import import_module
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
@@ -45,6 +46,7 @@ def _is_ours(value: object) -> bool:
     return inspect.isclass(value) and value.__module__.startswith("waypost")
 
 
+@cache  # Finding the source of a class parses its whole module.
 def _members(cls: type) -> dict[str, Callable[..., Any] | None]:
     """Map each public member to its function, or to None if it is a plain attribute."""
     members: dict[str, Any] = {}

@@ -9,6 +9,7 @@ import dns.message
 import dns.rcode
 import httpx2
 
+from tests.support.nodes import UNVERIFIED
 from tests.support.waiting import wait_until
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.host_port import split_host_port
@@ -21,7 +22,7 @@ class RunningAgent:
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
         self.client = httpx2.AsyncClient(
-            base_url=f"http://{agent.addresses['http']}/v1/", timeout=30, verify=False
+            base_url=f"http://{agent.addresses['http']}/v1/", timeout=30, verify=UNVERIFIED
         )
 
     async def get(self, path: str, status: int = 200, token: str = "") -> httpx2.Response:

@@ -24,6 +24,9 @@ from waypost._server.config import ServerConfig
 from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Health, Instance
 
+UNVERIFIED = httpx2.create_ssl_context(verify=False)
+"""The clients share this context, because creating one takes longer than a request."""
+
 
 def server_config(node: NodeConfig | None = None, **options: Any) -> ServerConfig:
     """Return a configuration with free ports. By default the node keeps its data in memory."""
@@ -47,9 +50,8 @@ class LocalServer(Server):
     @cached_property
     def client(self) -> httpx2.AsyncClient:
         """A client of the HTTP port, which is closed when the server stops."""
-        # verify=False avoids loading the system's certificates for every test.
         base_url = f"http://{self.http_address}"
-        return httpx2.AsyncClient(base_url=base_url, timeout=TIMEOUT_S, verify=False)
+        return httpx2.AsyncClient(base_url=base_url, timeout=TIMEOUT_S, verify=UNVERIFIED)
 
     def host_and_port(self, listener: str) -> tuple[str, int]:
         """Return the socket address of one of ``addresses``, such as "dns"."""

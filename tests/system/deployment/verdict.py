@@ -8,9 +8,11 @@ The section "Exceptions" of docs/explanation/outages.md must list all that is al
 """
 
 import math
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from statistics import fmean
 from typing import Final, NamedTuple
 
@@ -45,6 +47,7 @@ _DNS_SHARE: Final = 0.5
 """Address records have no weights, so a canary beside one stable instance gets half the calls."""
 _UNLIKELY: Final = 1e-7
 """A count with a lower probability is not bad luck. A full run tests about 100,000 counts."""
+_BEGAN: Final = attrgetter("began")
 
 
 class Downtime(NamedTuple):
@@ -107,9 +110,11 @@ def _with_deadline(call: Call) -> Call:
 class _Control:
     def __init__(self, calls: Sequence[Call]) -> None:
         self._calls: defaultdict[str, list[Call]] = defaultdict(list)
-        for call in calls:
+        self._longest_s = 0.0
+        for call in sorted(calls, key=_BEGAN):
             if call.client == "control":
                 self._calls[call.service].append(call)
+                self._longest_s = max(self._longest_s, call.ended - call.began)
 
     def risk(self, call: Call) -> float:
         """Return the probability that a call would have failed with the fixed list."""
@@ -134,8 +139,10 @@ class _Control:
         because it was still waiting when the fault was repaired.
         """
         errors: defaultdict[str, set[str]] = defaultdict(set)
-        for other in self._calls[call.service]:
-            if other.began <= call.ended + _MARGIN_S and call.began - _MARGIN_S <= other.ended:
+        calls = self._calls[call.service]
+        first = bisect_left(calls, call.began - _MARGIN_S - self._longest_s, key=_BEGAN)
+        for other in calls[first : bisect_right(calls, call.ended + _MARGIN_S, key=_BEGAN)]:
+            if call.began - _MARGIN_S <= other.ended:
                 errors[other.host].add(other.error)
         return list(errors.values())
 

@@ -123,8 +123,9 @@ def test_weighted_order_contains_every_record_once(weights: list[float], rng: ob
 def test_reply_cache_is_bounded() -> None:
     api = with_instances(1)
 
+    query = bytes(DNSRecord.question("x000000.service.waypost").pack())
     for at in range(replies.CACHE_ENTRIES_MAX + 10):
-        api.query(f"x{at}.service.waypost")
+        assert api.send(query.replace(b"x000000", b"x%06d" % at))
 
     assert sum(map(len, api.replies._cache)) <= replies.CACHE_ENTRIES_MAX
 
