@@ -1,5 +1,5 @@
-# Runs the README's example, the demo and the commands on real Linux, macOS and Windows.
-# .ci/run has the complete checks for Linux.
+# Runs the README's example, the demo and the commands on real Linux, macOS and Windows, and
+# 'make test' on every supported Python. .ci/run has the complete checks for Linux.
 name: Platforms
 
 on:
@@ -21,7 +21,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.13"]
+        python: ["3.11", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 20
     defaults:
@@ -44,13 +44,17 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {os: ubuntu-latest, targets: check test}
-          - {os: macos-latest, targets: help demo}  # with GNU Make 3.81 and the BSD tools
+          - {os: ubuntu-latest, python: "3.11", targets: check test}
+          - {os: ubuntu-latest, python: "3.12", targets: test}
+          - {os: ubuntu-latest, python: "3.13", targets: test}
+          - {os: ubuntu-latest, python: "3.14", targets: test}
+          - {os: ubuntu-latest, python: "3.15", targets: test}
+          - {os: macos-latest, python: "3.15", targets: help demo}  # with GNU Make 3.81 and the BSD tools
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version: ${{ matrix.python }}
       - run: make ${{ matrix.targets }}
