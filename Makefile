@@ -9,6 +9,8 @@ INSTALL = $(BIN)/python -m pip install --quiet --constraint $(LOCK) --build-cons
 MINUTES ?= 60
 # Without cached bytecode, every worker would compile all tests again.
 unexport PYTHONDONTWRITEBYTECODE
+# The locked autobahn, which daphne needs, has no wheel for 3.15. Build it without a C compiler.
+export AUTOBAHN_USE_NVX = 0
 # The tests spend most of their time waiting, so there are more workers than cores.
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup $(ONLY)
 WORKERS ?= 6
