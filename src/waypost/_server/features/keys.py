@@ -12,7 +12,6 @@ import uuid
 from bisect import bisect_right
 from collections.abc import Iterable
 from itertools import chain
-from os.path import commonprefix
 from typing import Final, assert_never
 
 from waypost._protocol.commands import (
@@ -356,7 +355,9 @@ def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
             drops.append(DropKey(key))
             at += 1
         else:
-            prefix = key[: len(commonprefix((key, remaining))) + 1]  # noqa: RUF071 - not paths
+            # The key sorts first and is not a prefix of the other, so some character differs.
+            shared = next(n for n, character in enumerate(key) if character != remaining[n])
+            prefix = key[: shared + 1]
             drops.append(DropKey(prefix, is_prefix=True))
             at = bisect_right(pairs, prefix, at, key=lambda pair: pair.key[: len(prefix)])
     return drops, at

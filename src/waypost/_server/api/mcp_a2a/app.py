@@ -7,6 +7,7 @@ import copy
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Final, Self, TypeVar
@@ -129,12 +130,13 @@ def cursor_at(position: object) -> str:
 
 def position_of(field: str, cursor: str, kind: type[_T]) -> _T:
     """Decode a cursor created by ``cursor_at``."""
-    try:
-        return msgspec.json.decode(urlsafe_b64decode(cursor + "=="), type=kind)
-    except (ValueError, msgspec.DecodeError, RecursionError):
-        raise Invalid(
-            f"The {field} is invalid. Pass the value from the previous page unchanged.", field=field
-        ) from None
+    # Python 3.15 warns about "+" and "/" in URL-safe Base64.
+    if "+" not in cursor and "/" not in cursor:
+        with suppress(ValueError, msgspec.DecodeError, RecursionError):
+            return msgspec.json.decode(urlsafe_b64decode(cursor + "=="), type=kind)
+    raise Invalid(
+        f"The {field} is invalid. Pass the value from the previous page unchanged.", field=field
+    )
 
 
 def read_time_ms(field: str, text: str) -> int:
