@@ -1,10 +1,10 @@
 """The client has its own random number generator."""
 
-import os
 import random
+import subprocess
+import sys
 
 import waypost
-from waypost._client import rng
 from waypost.testing._registry import TemporaryRegistry
 
 
@@ -25,15 +25,17 @@ def test_client_leaves_the_global_random_state_unchanged(
     assert random.getstate() == before
 
 
-def test_forked_child_gets_different_random_numbers() -> None:
-    reading, writing = os.pipe()
-    child = os.fork()
-    if child == 0:
-        os.write(writing, repr(rng.random()).encode())
-        os._exit(0)
-    os.waitpid(child, 0)
-    os.close(writing)
-    with os.fdopen(reading) as pipe:
-        child_value = float(pipe.read())
+FORK = """
+import os
+from waypost._client import rng
+if os.fork():
+    os.wait()
+print(rng.random())
+"""
 
-    assert child_value != rng.random()
+
+def test_forked_child_gets_different_random_numbers() -> None:
+    # The test's own process has threads, so it cannot fork safely.
+    in_child, in_parent = subprocess.check_output([sys.executable, "-c", FORK]).split()
+
+    assert in_child != in_parent
