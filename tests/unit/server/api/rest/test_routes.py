@@ -164,16 +164,19 @@ async def test_only_new_addresses_are_tested_in_the_background(
     rest: RestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tested: list[int] = []
+    may_finish = asyncio.Event()
 
-    async def never_finishes(_self: Reachability, _host: str, port: int, *_: str) -> Verified:
+    async def held(_self: Reachability, _host: str, port: int, *_: str) -> Verified:
         tested.append(port)
-        return await asyncio.get_running_loop().create_future()
+        await may_finish.wait()
+        return Verified(True, "", "")
 
-    monkeypatch.setattr(Reachability, "test", never_finishes)
+    monkeypatch.setattr(Reachability, "test", held)
     await rest.register("web", "a", port=1)
     await wait_until(lambda: tested == [1], "the first address is tested")
     await rest.register("web", "a", port=1, version="2")
     await rest.register("web", "b", port=2)
+    may_finish.set()  # An address that arrives later may wait for the running test.
     await wait_until(lambda: tested == [1, 2], "the new address is tested")
     await rest.register("web", "a", port=3)
     await wait_until(lambda: tested == [1, 2, 3], "the changed address is tested")
