@@ -81,6 +81,12 @@ def _forget_served_names() -> None:
     consumer_name.served.clear()
 
 
+@pytest.fixture
+def operator_socket_access(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the tests use a node's Unix socket even as the user "nobody", which a node refuses."""
+    monkeypatch.setattr("waypost._server.transport.operator_socket._UNMAPPED_UID", -1)
+
+
 @pytest.fixture(autouse=True, scope="module")
 def _freeze_survivors() -> None:
     """Exclude everything that outlives a test module from garbage collection.

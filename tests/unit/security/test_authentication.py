@@ -62,6 +62,7 @@ async def test_trusted_proxy_supplies_client_address_and_scheme(server: LocalSer
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+@pytest.mark.usefixtures("operator_socket_access")
 async def test_script_check_is_accepted_only_on_the_unix_socket(server: LocalServer) -> None:
     path, check = "/v1/agent/check/register", {"Name": "s", "Args": ["true"], "Interval": "1h"}
     admin = bearer(await allow(server, "ann", admin=True))

@@ -36,6 +36,7 @@ async def try_unauthenticated(address: str) -> None:
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.usefixtures("operator_socket_access")
 async def test_new_secured_registry_rejects_early_clients(tmp_path: Path, names: str) -> None:
     async with Cluster(tmp_path) as cluster:
         file = tmp_path / "secret"
