@@ -5,18 +5,22 @@ count. Each shape of catalog has ``COUNT`` instances. Only iterations above ``SH
 """
 
 import asyncio
+import json
 import socket
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import chain, islice
+from pathlib import Path
 from queue import SimpleQueue
 from urllib.request import urlopen
 
 import msgspec
 
 from benchmarks.operations import ApiClients, Operations, contents
+from tests.support.nodes import running_server
 from waypost._protocol import wire
 from waypost._protocol.commands import Command, PutKey, Register
 from waypost._protocol.frames import FrameReader, encode_frame
@@ -177,7 +181,12 @@ async def longest_stall_ms(operation: Callable[[], object]) -> float:
     return slices.longest_stall_s * 1000
 
 
-async def stalls_ms(shape: str, count: int, only: str = "") -> dict[str, float]:
+async def stalls(
+    shape: str,
+    count: int,
+    measure: Callable[[Callable[[], object]], Awaitable[float]],
+    only: str = "",
+) -> dict[str, float]:
     """Return the longest iteration of each operation whose name contains ``only``."""
     server = Server(
         ServerConfig(node=NodeConfig(), native_port=0, http_port=0, dns_port=0, xds_port=0)
@@ -199,19 +208,39 @@ async def stalls_ms(shape: str, count: int, only: str = "") -> dict[str, float]:
                 if name in ("native list", "native resolve with a filter"):
                     clients.__exit__()
                     await asyncio.to_thread(clients.__enter__)
-                found[name] = await longest_stall_ms(operation)
+                found[name] = await measure(operation)
         clients.__exit__()
         return found
     finally:
         await server.stop()
 
 
+async def audit_stall_ms(data_dir: Path) -> float:
+    """Return the longest iteration while a node lists 200 long lines of its audit log."""
+    did = [{"what": "register", "service": "web", "id": f"i{n}", "port": n} for n in range(2_000)]
+    line = json.dumps({"time": "2999", "revision": 1, "did": did}, separators=(",", ":"))
+    async with running_server(NodeConfig(data_dir=str(data_dir))) as server:
+        (data_dir / "audit").mkdir(exist_ok=True)
+        (data_dir / "audit" / f"{1:020}.jsonl").write_text(f"{line}\n" * 200)
+
+        def read() -> None:
+            with urlopen(f"http://{server.http_address}/api/v1/audit") as response:
+                assert len(response.read()) > 200 * len(line)
+
+        return await longest_stall_ms(read)
+
+
 def main(*shapes: str) -> None:
     tune_gc()
+    with (
+        tempfile.TemporaryDirectory() as name,
+        asyncio.Runner(loop_factory=new_event_loop) as runner,
+    ):
+        print(f"audit log: the longest iteration {runner.run(audit_stall_ms(Path(name))):.0f} ms")
     for shape in shapes or SHAPES:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.get_loop().create_task(collect_garbage(lambda: 0))
-            found = runner.run(stalls_ms(shape, COUNT))
+            found = runner.run(stalls(shape, COUNT, longest_stall_ms))
         print(
             f"{shape}: {len(found)} operations, the longest iteration {max(found.values()):.0f} ms"
         )

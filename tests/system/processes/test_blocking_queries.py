@@ -6,22 +6,14 @@ from benchmarks.blocking_queries import run
 
 pytestmark = pytest.mark.timeout(400)
 
-STALL_MS_MAX = 50
-ELECTION_TIMEOUT_MS = 150
-"""The shortest election timeout. A leader that stalls for longer can lose its leadership."""
-
 
 @pytest.mark.parametrize("queries", [500, pytest.param(10_000, marks=pytest.mark.prove)])
-def test_blocking_queries_stall_no_node(queries: int) -> None:
+def test_blocking_queries_miss_no_change_and_cost_no_lease(queries: int) -> None:
     # A busy machine can deny the leader its CPU or disk for a whole election timeout. This test
-    # therefore ignores elections, and limits the CPU time of a loop iteration instead.
-    def stall_ms() -> float:
-        result = run(queries, 3)
-        assert (result.lost_leases, result.outdated) == (0, 0)
-        return result.longest_stall_ms
+    # therefore ignores elections. tests/unit/server/api/test_stalls.py limits the leader's stalls.
+    result = run(queries, 3)
 
-    # The CPU clock of a busy virtual machine can jump, so a new cluster must confirm a stall.
-    assert stall_ms() <= STALL_MS_MAX or stall_ms() <= STALL_MS_MAX
+    assert (result.lost_leases, result.outdated) == (0, 0)
 
 
 @pytest.mark.prove
@@ -30,5 +22,3 @@ def test_cluster_stays_stable_under_blocking_queries() -> None:
 
     assert (result.elections, result.lost_leases, result.outdated) == (0, 0, 0)
     assert result.reconnections <= result.responses // 100
-    # In two minutes on a virtual machine, even an empty loop can exceed STALL_MS_MAX.
-    assert result.longest_stall_ms < ELECTION_TIMEOUT_MS

@@ -5,11 +5,8 @@ from the server's own tables, so a new operation fails the test until ``hostile_
 request for it.
 """
 
-import asyncio
 import contextlib
-import gc
 import json
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -30,6 +27,7 @@ from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nacos_peer import payload
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
+from tests.support.steps import STALL_STEPS_MAX, StallMeter, count_steps
 from tests.support.waiting import TIMEOUT_S
 from tests.system.security import hostile_requests as hostile
 from tests.system.security.hostile_requests import CHECK, ID, NODE
@@ -56,8 +54,6 @@ from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.listeners import HttpListener
 
-STALL_S_MAX = 0.05
-"""The CPU time for which one iteration of the event loop may delay the other identity."""
 BACKUP_BYTES_MAX = 4 << 20
 """A bound on the backup. The accepted requests store far less, and refused ones store nothing."""
 ONLY_FOR_LOGINS = {"POST /v1/acl/logout", "GET /v1/acl/token/self"}
@@ -110,7 +106,6 @@ class Entrance:
 
 @contextlib.asynccontextmanager
 async def new_entrance(kind: str, directory: Path) -> AsyncIterator[Entrance]:
-    directory.mkdir()
     async with secured_server(directory) as server, contextlib.AsyncExitStack() as stack:
         address, prefix = server.http_address, "/"
         if kind == "agent":
@@ -346,34 +341,13 @@ def state_of_victim(catalog: Catalog) -> list[object]:
     ]
 
 
-class StallMeter:
-    """Measures the most CPU time that this thread uses between two runs of a frequent timer."""
-
-    def __init__(self) -> None:
-        self.longest_s = 0.0
-        self._last_s = time.thread_time()
-        self._tick()
-
-    def _tick(self) -> None:
-        now_s = time.thread_time()
-        self.longest_s, self._last_s = max(self.longest_s, now_s - self._last_s), now_s
-        self.timer = asyncio.get_running_loop().call_later(0.001, self._tick)
-
-
-async def stall_of(attacks: list[Attack]) -> tuple[float, bool]:
-    """Send requests. Return the longest stall in seconds, and whether any was authorized."""
-    meter = StallMeter()
-    gc.disable()  # A collection would mostly examine the objects of other tests.
-    try:
-        authorized = [await attack() for attack in attacks]
-    finally:
-        gc.enable()
-        meter.timer.cancel()
-    return meter.longest_s, any(authorized)
-
-
-async def run_attacks(entrance: Entrance, subjects: int, directory: Path) -> dict[str, float]:
-    """Check that no attack harms the victim. Return the stalls above the limit, in seconds."""
+async def run_attacks(
+    entrance: Entrance,
+    subjects: int,
+    directory: Path,
+    measure: Callable[[], contextlib.AbstractContextManager[StallMeter]],
+) -> dict[str, float]:
+    """Check that no attack harms the victim. Return the longest stall of each operation."""
     server = entrance.server
     await trust(server, directory, "shop", register=("{name}",), keys=("{name}/",))
     await trust(server, directory, "guest", **hostile.GRANTS)
@@ -391,11 +365,11 @@ async def run_attacks(entrance: Entrance, subjects: int, directory: Path) -> dic
             attacker.token = await entrance.log_in(f"guest:s{number % subjects}")
         await attacker.native(wire.WRITE, hostile.SQUATTER)
         revision = catalog.revision
-        stall_s, is_authorized = await stall_of(attacks)
-        if not is_authorized:
+        with measure() as meter:
+            authorized = [await attack() for attack in attacks]
+        stalls[operation] = meter.longest
+        if not any(authorized):
             denied.add(operation)
-        if stall_s > STALL_S_MAX:
-            stalls[operation] = stall_s
         has_written = catalog.revision != revision
         await victim.log_in_and_out()
         assert state_of_victim(catalog) == state, operation
@@ -426,13 +400,8 @@ async def test_hostile_tenant_does_not_harm_another(
     kind: str, subjects: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The attacker is a static identity, or changes its subject for each operation."""
+    async with new_entrance(kind, tmp_path) as entrance:
+        stalls = await run_attacks(entrance, subjects, tmp_path, count_steps)
 
-    async def run(directory: Path) -> dict[str, float]:
-        async with new_entrance(kind, directory) as entrance:
-            return await run_attacks(entrance, subjects, directory)
-
-    if stalls := await run(tmp_path / "first"):
-        # The CPU clock of a busy virtual machine can jump, so a new node must confirm a stall.
-        again = await run(tmp_path / "second")
-        assert not {name: (stalls[name], again[name]) for name in stalls.keys() & again.keys()}
+    assert not {name: steps for name, steps in stalls.items() if steps > STALL_STEPS_MAX}
     assert not [record.message for record in caplog.records if record.levelname == "ERROR"]

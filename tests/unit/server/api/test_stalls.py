@@ -1,34 +1,27 @@
-"""No request, fan-out or query holds the event loop for more than 50 ms of CPU time."""
+"""No request, fan-out or query takes too many steps in one iteration of the event loop."""
 
 import asyncio
-import gc
-import json
-from collections.abc import Iterator
+from collections.abc import Callable
 from itertools import product
-from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 
-from benchmarks.stalls import SHAPES, longest_stall_ms, stalls_ms
-from tests.support.nodes import LocalServer, running_server
+from benchmarks.stalls import SHAPES, stalls
+from tests.support.nodes import LocalServer
+from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.support.waiting import wait_until
 from tests.unit.server.api.consul.blocking import index_of, waits_of
 from waypost._protocol.commands import Command, PutKey, Register, SetHealth
 from waypost._protocol.queries import select
-from waypost._server.cluster.startup import NodeConfig
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Instance, Query
 
-STALL_MS_MAX = 50
 
-
-@pytest.fixture(autouse=True)
-def without_gc() -> Iterator[None]:
-    """Disable the collector, which would traverse the objects of the whole test run."""
-    gc.disable()
-    yield
-    gc.enable()
+async def longest_stall_steps(operation: Callable[[], object]) -> float:
+    with count_steps() as meter:
+        await asyncio.to_thread(operation)
+        await wait_until(lambda: not scheduler().is_busy, "the queued work is done")
+    return meter.longest
 
 
 async def fill(server: LocalServer, count: int) -> None:
@@ -59,15 +52,15 @@ async def test_one_change_wakes_many_queries_in_slices(server: LocalServer, path
         writer.write(f"GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
     await wait_until(lambda: len(waits_of(server)) == len(connections), "all queries are blocked")
 
-    scheduler().reset_stalls()
-    await server.registry.write([SetHealth("web", "i0", "warning"), PutKey("web/0", b"new")])
-    lines = [await reader.readline() for reader, _ in connections]
-    stall_ms = scheduler().longest_stall_s * 1000
+    with count_steps() as meter:
+        await server.registry.write([SetHealth("web", "i0", "warning"), PutKey("web/0", b"new")])
+        lines = [await reader.readline() for reader, _ in connections]
 
     for _, writer in connections:
         writer.close()
     assert set(lines) == {b"HTTP/1.1 200 OK\r\n"}
-    assert stall_ms < STALL_MS_MAX
+    # Even without slices, so few queries could stay below the whole limit.
+    assert meter.longest < STALL_STEPS_MAX / 4
 
 
 async def test_large_service_resolves_like_a_small_one(server: LocalServer) -> None:
@@ -82,22 +75,6 @@ async def test_large_service_resolves_like_a_small_one(server: LocalServer) -> N
         assert [each["id"] for each in response.json()["instances"]] == [
             record.instance.id for record in expected
         ]
-
-
-async def test_long_audit_lines_are_listed_in_slices(tmp_path: Path) -> None:
-    did = [{"what": "register", "service": "web", "id": f"i{n}", "port": n} for n in range(2_000)]
-    line = json.dumps({"time": "2999", "revision": 1, "did": did}, separators=(",", ":"))
-    async with running_server(NodeConfig(data_dir=str(tmp_path))) as server:
-        (tmp_path / "audit").mkdir(exist_ok=True)
-        (tmp_path / "audit" / f"{1:020}.jsonl").write_text(f"{line}\n" * 200)
-
-        def read() -> None:
-            with urlopen(f"http://{server.http_address}/api/v1/audit") as response:
-                assert len(response.read()) > 200 * len(line)
-
-        stall_ms = await longest_stall_ms(read)
-
-    assert stall_ms < STALL_MS_MAX
 
 
 async def test_filter_with_many_patterns_is_rejected(server: LocalServer) -> None:
@@ -122,12 +99,7 @@ async def test_filter_with_many_patterns_is_rejected(server: LocalServer) -> Non
     ],
 )
 async def test_no_operation_stalls_the_loop(shape: str, count: int, only: str) -> None:
-    stalls = await stalls_ms(shape, count, only)
+    longest = await stalls(shape, count, longest_stall_steps, only)
 
-    assert stalls
-    if slow := [name for name, stall_ms in stalls.items() if stall_ms > STALL_MS_MAX]:
-        # On a busy machine, page faults and cache misses can double the CPU time of the same work.
-        # As with timeit, the lower result counts. Operations depend on earlier ones, so the whole
-        # sequence runs again, on a new node with cold caches.
-        again = await stalls_ms(shape, count, only)
-        assert not {op: (stalls[op], again[op]) for op in slow if again[op] > STALL_MS_MAX}
+    assert longest
+    assert not {name: steps for name, steps in longest.items() if steps > STALL_STEPS_MAX}

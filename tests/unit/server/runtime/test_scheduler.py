@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.support.waiting import wait_until
 from tests.unit.server.runtime.work import most_per_iteration, work
 from waypost._server.registry.reads import shared
@@ -100,14 +101,28 @@ def test_turn_lasts_until_the_time_is_up() -> None:
     assert not queue
 
 
-async def test_longest_stall_is_measured_in_cpu_time() -> None:
-    slices = scheduler()
+async def test_longest_stall_is_measured_in_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    slices, cpu_s = scheduler(), 100.0
+    monkeypatch.setattr("waypost._server.runtime.scheduler.thread_time", lambda: cpu_s)
     slices.reset_stalls()
-    work(0.02)
-    await asyncio.sleep(0.2)  # This idle time must not count.
-    await Wakeup(slices).wake()
+    for iteration_s in (0.25, 0.5, 0.125):
+        cpu_s += iteration_s
+        await Wakeup(slices).wake()
 
-    assert 0.02 <= slices.longest_stall_s < 0.2
+    assert slices.longest_stall_s == 0.5
+
+
+async def test_slices_bound_the_steps_of_an_iteration() -> None:
+    numbers = range(STALL_STEPS_MAX // 2)  # Each call and each return is a step.
+
+    with count_steps() as at_once:
+        for number in numbers:
+            abs(number)
+    with count_steps() as in_slices:
+        async for number in cooperatively(numbers):
+            abs(number)
+
+    assert in_slices.longest < STALL_STEPS_MAX < at_once.longest
 
 
 class CountingBuilder:

@@ -1,0 +1,34 @@
+"""Measure the longest event loop iteration that each hostile request causes, in CPU time.
+
+The requests are those of ``tests/system/security/test_hostile_tenant.py``. That test counts steps,
+so it cannot detect a request that keeps a parser or a regular expression busy.
+"""
+
+import asyncio
+import tempfile
+import time
+from pathlib import Path
+
+from tests.support.steps import StallMeter
+from tests.system.security.test_hostile_tenant import new_entrance, run_attacks
+from tests.system.security.two_tenants import SUBJECTS
+from waypost._server.runtime.event_loop import new_event_loop
+
+SHOWN = 3
+
+
+async def _stalls_s(kind: str) -> dict[str, float]:
+    with tempfile.TemporaryDirectory() as name:
+        async with new_entrance(kind, Path(name)) as entrance:
+            return await run_attacks(
+                entrance, SUBJECTS, Path(name), lambda: StallMeter(time.thread_time)
+            )
+
+
+def main() -> None:
+    for kind in ("node", "agent"):
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            stalls_s = runner.run(_stalls_s(kind))
+        print(f"{kind}: the longest iterations of {len(stalls_s)} operations (goal: 50 ms)")
+        for name in sorted(stalls_s, key=stalls_s.__getitem__, reverse=True)[:SHOWN]:
+            print(f"  {stalls_s[name] * 1000:6.0f} ms  {name}")
