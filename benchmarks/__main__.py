@@ -21,12 +21,15 @@ checks    the cost and the failure detection time of 10,000 health checks
 agents    the cost of an agent, and 200 agent sessions while the leader and an agent are killed
 apis      reads through the Consul API, and the cost of thousands of idle blocking queries
 stalls    the longest event loop iteration of every operation, with 50,000 instances
+hostile   the longest event loop iteration that a hostile request causes
 blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
 overload  a simulation of retries and hedges when a service stalls or loses an instance
 calls     the CPU overhead of calling a service by name, for each client library
 traffic   the CPU time of traffic metrics, in a call by name and in a node with 1,000 consumers
+xds_reports
+          the CPU time of a node for Envoy's access logs, and during a flood of reports
 provider  the CPU time of provider reports in a minimal Starlette request under Uvicorn
 startup   the CPU time and memory of a process's first call by name
 console   history queries and the web console on a large registry (requires Chromium)
@@ -61,11 +64,13 @@ NAMES = (
     "checks",
     "agents",
     "stalls",
+    "hostile",
     "blocking_queries",
     "micro",
     "overload",
     "calls",
     "traffic",
+    "xds_reports",
     "provider",
     "startup",
     "console",
