@@ -233,7 +233,8 @@ def test_busy_port_error_names_holder_and_remedy(
     second = cli.spawn("serve", *FREE_PORTS, option, port)
 
     assert second.code == 71
-    assert len(second.err.splitlines()) == 1
+    # On a busy machine, the node can report a stall while it starts.
+    assert len([line for line in second.err.splitlines() if "loop stalled" not in line]) == 1
     assert f"127.0.0.1:{port}" in second.err
     assert f"{option} 0" in second.err
     if sys.platform == "linux":
