@@ -5,6 +5,7 @@ so it cannot detect a request that keeps a parser or a regular expression busy.
 """
 
 import asyncio
+import logging
 import tempfile
 import time
 from pathlib import Path
@@ -26,6 +27,7 @@ async def _stalls_s(kind: str) -> dict[str, float]:
 
 
 def main() -> None:
+    logging.getLogger("waypost").setLevel(logging.ERROR)  # The requests cause many warnings.
     for kind in ("node", "agent"):
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             stalls_s = runner.run(_stalls_s(kind))
