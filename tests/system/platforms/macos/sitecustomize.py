@@ -42,8 +42,10 @@ def report_darwin() -> None:
         def __new__(cls, *args):
             return types.ModuleType(*args)  # importlib creates every module with type(sys).
 
-        @property
-        def platform(self) -> str:
+        # CPython 3.15 would bypass a property once it has specialized the code that reads it.
+        def __getattribute__(self, name: str):
+            if name != "platform":
+                return super().__getattribute__(name)
             return "darwin" if is_waypost(sys._getframe(1)) else "linux"
 
     sys.modules["sys"].__class__ = System
@@ -70,6 +72,8 @@ def remove_linux_names() -> None:
     for module, names in missing.items():
         for name in names:
             vars(module).pop(name, None)
+    if hasattr(os, "process_cpu_count"):  # On Linux, it calls sched_getaffinity.
+        os.process_cpu_count = os.cpu_count
     socket.__all__ = [name for name in socket.__all__ if hasattr(socket, name)]
     # httpcore imports Trio if it is installed, and Trio would choose epoll.
     sys.modules["trio"] = None
