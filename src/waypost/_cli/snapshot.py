@@ -147,7 +147,8 @@ async def _by_http(address: str, consistency: "Consistency") -> AsyncIterator[by
             while chunk := response.read(_READ_BYTES):
                 yield chunk
     except urllib.error.HTTPError as error:
-        raise Unavailable(_problem(error.read()) or str(error)) from None
+        with error:
+            raise Unavailable(_problem(error.read()) or str(error)) from None
     except urllib.error.URLError as error:
         raise Unavailable(
             f"The HTTP request failed ({error.reason}). Check the address in --http, or connect "

@@ -5,11 +5,11 @@ import os
 import re
 import signal
 import sys
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
+import httpx2
 import pytest
 
 from tests.support.clients.xds.programs import GRPC_GO, GRPC_JS, HERE, SMALL_JAVA
@@ -48,8 +48,8 @@ def start_orders(cluster: SecuredCluster) -> None:
 
 
 def response_of_web() -> bytes:
-    with contextlib.suppress(OSError), urllib.request.urlopen("http://127.0.0.1:8080") as response:
-        return bytes(response.read())
+    with contextlib.suppress(httpx2.HTTPError):
+        return httpx2.get("http://127.0.0.1:8080", verify=False).raise_for_status().content
     return b""
 
 

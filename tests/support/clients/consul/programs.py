@@ -110,6 +110,9 @@ class Traefik(Program):
                 f"{self._api}/http/services/{service}@{self._provider}", timeout=5
             ) as response:
                 found = json.load(response)
+        except urllib.error.HTTPError as error:
+            error.close()
+            return set()
         except OSError:
             return set()
         return {each["url"] for each in found["loadBalancer"].get("servers", [])}
