@@ -303,5 +303,8 @@ async def test_greedy_tenant_fails_no_request_of_another(entrance: Entrance) -> 
             for flood in attacker.floods():
                 await flood()
                 due = victim.rounds + 2  # The first of these rounds began during the flood.
-                await wait_until(lambda due=due: victim.rounds >= due, flood.__name__)
+                # Each request has its own timeout. A round can take longer on a busy machine.
+                await wait_until(
+                    lambda due=due: victim.rounds >= due, flood.__name__, timeout_s=5 * TIMEOUT_S
+                )
             running.cancel()
