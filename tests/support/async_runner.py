@@ -29,8 +29,11 @@ TASK_EXIT_TIMEOUT_S = 2
 _timeout_key = pytest.StashKey[float]()
 
 
-@pytest.fixture(autouse=True, scope="session")
-def _close_late_connections() -> Iterator[None]:
+def pytest_configure() -> None:
+    close_late_connections()
+
+
+def close_late_connections() -> None:
     """Close a connection that asyncio accepted in the iteration before its server closed.
 
     asyncio leaves such a socket to the garbage collector. That is harmless, but the
@@ -46,9 +49,7 @@ def _close_late_connections() -> Iterator[None]:
         else:
             await set_up(loop, factory, accepted, *args, **kwargs)
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(BaseSelectorEventLoop, "_accept_connection2", set_up_or_close)
-        yield
+    BaseSelectorEventLoop._accept_connection2 = set_up_or_close
 
 
 @pytest.fixture

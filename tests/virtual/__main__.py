@@ -8,6 +8,7 @@ import sys
 import time
 from collections import Counter
 
+from tests.support.async_runner import close_late_connections
 from tests.support.network_guard import sitecustomize as network_guard
 from tests.virtual.search import run, shrink
 
@@ -28,8 +29,9 @@ def main() -> int:
     """Return 1 if a run has a finding that no known limit explains."""
     options = _parse_arguments()
     network_guard.install()
+    close_late_connections()
     gc.freeze()
-    gc.set_threshold(100_000)  # The default would spend a tenth of the time on collections.
+    gc.set_threshold(100_000)  # A run keeps many objects, so frequent collections are slow.
     if options.steps is not None:
         result = run(options.seed, options.steps)
         print(result.report())

@@ -29,7 +29,8 @@ from waypost._client import core, own_host, rng
 from waypost._client.host_names import is_ip_address
 from waypost._client.thread import ClientLoop
 from waypost._consensus.storage import disk
-from waypost._server import app
+from waypost._server import app, listeners
+from waypost._server.agent import app as agent_app
 from waypost._server.api.rest import console_handlers
 from waypost._server.cluster import scheduled_backups
 from waypost._server.cluster.watched_disk import WatchedDisk
@@ -63,6 +64,8 @@ def apply(patch: pytest.MonkeyPatch, seed: int) -> None:
     replace(select, "poll", _Poll)
     patch.setattr(own_host, "_socket", socket)
     patch.setattr(app, "HAS_OPERATOR_SOCKET", False)
+    for module in (listeners, agent_app):
+        replace(module, "require_xds", lambda _: pytest.fail("xDS needs grpcio. Use real time."))
 
     replace(os, "urandom", lambda process, size: process.rng.randbytes(size))
     patch.setattr(random, "_urandom", os.urandom)
