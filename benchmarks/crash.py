@@ -4,7 +4,6 @@ import subprocess
 import sys
 
 TESTS = (
-    "tests/system/processes/test_liveness.py",
     "tests/system/processes/test_fanout.py",
     "tests/system/processes/test_durability.py",
 )

@@ -16,6 +16,8 @@ from tests.system.security.two_tenants import SUBJECTS
 from waypost._server.runtime.event_loop import new_event_loop
 
 SHOWN = 3
+STALL_S_MAX = 0.5
+"""Ten times the goal, which noise does not reach."""
 
 
 async def _stalls_s(kind: str) -> dict[str, float]:
@@ -34,3 +36,5 @@ def main() -> None:
         print(f"{kind}: the longest iterations of {len(stalls_s)} operations (goal: 50 ms)")
         for name in sorted(stalls_s, key=stalls_s.__getitem__, reverse=True)[:SHOWN]:
             print(f"  {stalls_s[name] * 1000:6.0f} ms  {name}")
+        if max(stalls_s.values()) > STALL_S_MAX:
+            raise SystemExit("A hostile request has stalled the loop. Limit or split its work.")

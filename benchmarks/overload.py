@@ -8,6 +8,7 @@ left. Calls arrive at random, at the same total rate for any number of processes
 
 import asyncio
 import logging
+import selectors
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -17,7 +18,6 @@ from statistics import fmean
 from typing import Any, Literal, NamedTuple
 from unittest.mock import patch
 
-from tests.support.virtual_time import VirtualTimeLoop, now_ns, now_s
 from waypost import Balancer
 from waypost._balance import DEFAULT_POLICY, Outcome, TrackedEndpoint
 from waypost._client.core import ClientCore
@@ -41,6 +41,33 @@ SEEDS = range(20, 30)
 PROCESSES = (1, 20, 200, 0)
 
 Fault = Literal["stall", "dead", "hung", "fails", "all reject"]
+
+
+class _SkippingSelector(selectors.SelectSelector):
+    now_s = 1_000.0  # The package uses 0 for "never".
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self.now_s += timeout or 0
+        return []
+
+
+class _SkippingLoop(asyncio.SelectorEventLoop):
+    """Skips to its next timer. ``tests.virtual`` would slow the clocks of the other benchmarks."""
+
+    def __init__(self) -> None:
+        self._clock = _SkippingSelector()
+        super().__init__(self._clock)
+
+    def time(self) -> float:
+        return self._clock.now_s
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def now_ns() -> int:
+    return round(now_s() * 1e9)
 
 
 class Scenario(NamedTuple):
@@ -232,7 +259,7 @@ def simulate(scenario: Scenario, seeds: range = SEEDS) -> Result:
     results = []
     with _virtual_clock():
         for seed in seeds:
-            with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+            with asyncio.Runner(loop_factory=_SkippingLoop) as runner:
                 results.append(runner.run(_simulate(scenario, seed)))
     return Result(*map(fmean, zip(*results, strict=True)))
 

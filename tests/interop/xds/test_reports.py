@@ -227,7 +227,7 @@ def has_counted(cluster: SecuredCluster, calls: int) -> bool:
 
 
 @pytest.mark.parametrize("method", [reports.ACCESS_LOGS, reports.LOAD_REPORTS], ids=["ALS", "LRS"])
-def test_flood_is_bounded_and_delays_no_heartbeat(cluster: SecuredCluster, method: str) -> None:
+def test_flood_is_sampled_and_delays_no_heartbeat(cluster: SecuredCluster, method: str) -> None:
     provider = cluster.enter_context(socket.create_server(("127.1.0.1", 0)))
     host, port = provider.getsockname()
     registry = cluster.enter_context(waypost.connect(admin_at(cluster, "a")))
