@@ -12,12 +12,14 @@ import itertools
 import os
 import threading
 import traceback
+import warnings
 from collections import deque
 from multiprocessing.connection import Pipe, wait
 from typing import Any
 
 import pytest
 from _pytest.runner import runtestprotocol
+from _pytest.unraisableexception import collect_unraisable
 
 from tests.support.network_guard.plugin import open_log
 
@@ -54,8 +56,9 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
     finally:
         for worker in workers:
             worker.pipe.close()
-        for worker in workers:
-            os.waitpid(worker.pid, 0)
+        statuses = [os.waitpid(worker.pid, 0)[1] for worker in workers]
+    if any(statuses):
+        raise session.Failed("A worker failed after its last test. See the traceback above.")
     return True
 
 
@@ -76,10 +79,11 @@ class _Worker:
                     worker.pipe.close()
                 temporary._basetemp = folder
                 _Runner(session, child_pipe).serve()
+                os._exit(0)
             except BaseException:
                 traceback.print_exc()
             finally:
-                os._exit(0)
+                os._exit(1)
         child_pipe.close()
 
     def assign(self, indexes: list[int]) -> None:
@@ -119,6 +123,9 @@ class _Runner:
                     self._config.hook.pytest_runtest_protocol(item=item, nextitem=following)
         except (EOFError, ConnectionError, KeyboardInterrupt):
             self._session._setupstate.teardown_exact(None)
+        gc.collect()  # As at the end of a session, report the leaks of the last tests.
+        with warnings.catch_warnings(action="error"):
+            collect_unraisable(self._config)
 
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
         serialize = self._config.hook.pytest_report_to_serializable
