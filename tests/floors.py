@@ -37,6 +37,7 @@ TEST_TOOLS = (
     "pytest>=9,<9.2",
     "pytest-timeout",
     "pytest-xdist",
+    "greenlet",
     "hypothesis",
     "celery",
     "dnspython",

@@ -4,7 +4,7 @@ Each module imports only the ones above it:
 
 - ``clocks``: makes the ``time`` module follow the virtual process that is running.
 - ``network``: machines, links, and TCP and UDP sockets in memory.
-- ``patches``: replaces the other sources of chance, such as threads and random numbers.
+- ``patches``: replaces the other sources of randomness, such as threads.
 - ``world``: the clock, the processes and their event loops.
 - ``programs``: the programs of a node, an agent, a provider and a consumer.
 - ``deployment``: the operations from which a scenario is written.

@@ -31,7 +31,6 @@ def main() -> int:
     network_guard.install()
     close_late_connections()
     gc.freeze()
-    gc.set_threshold(100_000)  # A run keeps many objects, so frequent collections are slow.
     if options.steps is not None:
         result = run(options.seed, options.steps)
         print(result.report())

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 _BOOTED_NS: Final = 1_790_000_000 * 10**9
 """The Unix time at which the monotonic clock was 0. A fixed date keeps runs repeatable."""
+real_s: Final = time.monotonic
 
 
 class _Running(threading.local):

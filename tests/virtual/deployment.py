@@ -86,6 +86,18 @@ class FailedRequest(NamedTuple):
     began_s: float
     ended_s: float
     error: WaypostError
+    needs_all: bool
+    """Whether the request may fail while any node is away."""
+
+
+class MissedDrain(NamedTuple):
+    """A consumer that still listed an instance as passing when its drain succeeded."""
+
+    consumer: Consumer
+    provider: Provider
+    at_s: float
+    was_counted: bool
+    """Whether the drain's count of watchers included all consumers."""
 
 
 class Deployment:
@@ -99,11 +111,12 @@ class Deployment:
         """Every provider so far, including the removed ones."""
         self.faults: list[Fault] = []
         self.failed_requests: list[FailedRequest] = []
-        self.false_drains: list[str] = []
+        self.missed_drains: list[MissedDrain] = []
         self.rotations_s: list[float] = []
         """When the agents' default token was replaced."""
         self._tokens: dict[str, str] = {}
         self._unrotated: list[str] = []
+        self._has_rotated_secret = False
         self._apis: dict[str, str] = {}
         self._numbers = itertools.count(1)
 
@@ -146,7 +159,7 @@ class Deployment:
                 must_be_secured=True,
             )
         await self._start(*nodes)
-        self._engine, self._fingerprint = engine, nodes[0].server.node.fingerprint
+        self._fingerprint = nodes[0].server.node.fingerprint
         await self._allow(_APPS, Grants(register=("*",), resolve=("*",)))
         self._write(_APPS, self._tokens[_APPS])
         if logins:
@@ -226,13 +239,21 @@ class Deployment:
         self.rotations_s.append(self.world.elapsed_s)
 
     async def rotate_secret(self) -> None:
-        """Try to begin a rotation of the cluster secret. The clients keep the old fingerprint."""
-        await self._attempt(request_access, AccessRequest("rotate-secret"))
+        """Begin a rotation of the cluster secret. The clients keep the old fingerprint.
+
+        Only the first call has an effect, because the rotation is never finished.
+        """
+        if not self._has_rotated_secret:
+            self._has_rotated_secret = True
+            await self._request(request_access, AccessRequest("rotate-secret"), needs_all=True)
 
     async def switch_engine(self) -> None:
-        """Try to switch between Raft and Multi-Paxos."""
-        self._engine = "paxos" if self._engine == "raft" else "raft"
-        await self._attempt(request_cluster, ClusterRequest("switch", engine=self._engine))
+        """Switch between Raft and Multi-Paxos."""
+        node = await self._ready_node()
+        engine = "paxos" if node.server.node.engine.status.engine == "raft" else "raft"
+        await self._request(
+            request_cluster, ClusterRequest("switch", engine=engine), needs_all=True
+        )
 
     async def apply(self) -> None:
         """Declare the services, and give the trust rule a grant that no client needs."""
@@ -244,7 +265,7 @@ class Deployment:
             trust[rule.name] = replace(rule, jwks_file=str(issuer.keys_file))
         services = dict.fromkeys(self._apis, DeclaredService())
         request = ConfigurationRequest("apply", Apply("git", services, trust=trust, prunes=True))
-        await wait_until(lambda: self._require(request_configuration, request), timeout_s=_READY_S)
+        await wait_until(lambda: self._request(request_configuration, request), timeout_s=_READY_S)
 
     def operator_at(self, node: Node) -> str:
         """Return the connection string that an operator has on a node's machine."""
@@ -343,12 +364,12 @@ class Deployment:
         provider.added_s = self.world.elapsed_s
 
     def _check_drain(self, provider: PythonProvider, result: Drained) -> None:
-        """Compare a drain that claims to have reached all consumers with their actual state."""
+        """Record the consumers that have missed a drain, if the drain reports success."""
         self.world.note(str(result))
         consumers = [each for each in self.of(PythonConsumer) if provider.service in each.services]
-        if result.watchers >= len(consumers) and not (result.unseen or result.unreached):
-            self.false_drains += (
-                f"{each} may still call {provider} at {self.world.elapsed_s:.3f} s."
+        if not (result.unseen or result.unreached):
+            self.missed_drains += (
+                MissedDrain(each, provider, self.world.elapsed_s, result.watchers >= len(consumers))
                 for each in consumers
                 if each.is_ready and each.may_call(provider.registration.instance)
             )
@@ -385,27 +406,26 @@ class Deployment:
     async def _set_token(self, request: AccessRequest) -> None:
         while True:
             token = secrets.token_hex()
-            if await self._require(request_access, replace(request, sha256=sha256_of(token))):
+            if await self._request(request_access, replace(request, sha256=sha256_of(token))):
                 self._tokens[request.name] = token
                 return
 
-    async def _require(self, send: _Send, request: object) -> bool:
-        """Send a request that should succeed. Record a failure, and wait before returning False."""
-        if failure := await self._attempt(send, request):
-            self.failed_requests.append(failure)
-            await advance(2)
-        return not failure
-
-    async def _attempt(self, send: _Send, request: object) -> FailedRequest | None:
-        """Send a request to a random node, and return the failure, if any."""
-        ready = await wait_until(lambda: [n for n in self.nodes if n.is_ready], timeout_s=_READY_S)
-        node, began_s = self.world.main.rng.choice(ready), self.world.elapsed_s
+    async def _request(self, send: _Send, request: object, *, needs_all: bool = False) -> bool:
+        """Send a request to a random node. Record a failure, and wait before returning False."""
+        node, began_s = await self._ready_node(), self.world.elapsed_s
         try:
             await send(self.operator_at(node), request)
         except WaypostError as error:
             self.world.note(f"gets {error!r} from {node}")
-            return FailedRequest(node, began_s, self.world.elapsed_s, error)
-        return None
+            failure = FailedRequest(node, began_s, self.world.elapsed_s, error, needs_all)
+            self.failed_requests.append(failure)
+            await advance(2)
+            return False
+        return True
+
+    async def _ready_node(self) -> Node:
+        ready = await wait_until(lambda: [n for n in self.nodes if n.is_ready], timeout_s=_READY_S)
+        return self.world.main.rng.choice(ready)
 
     def _write(self, name: str, text: str) -> Path:
         (path := self._directory / name).touch(0o600)

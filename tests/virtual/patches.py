@@ -5,6 +5,7 @@ runs outside a virtual process, such as pytest or another thread, gets the real 
 """
 
 import asyncio
+import gc
 import os
 import random
 import select
@@ -13,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import datetime, tzinfo
 from queue import SimpleQueue
 from selectors import EVENT_READ
@@ -25,6 +27,7 @@ import pytest
 from tests.virtual.clocks import running
 from tests.virtual.network import Socket, TcpSocket, UdpSocket
 from waypost._cli import options
+from waypost._cli.demo import ports
 from waypost._client import core, own_host, rng
 from waypost._client.host_names import is_ip_address
 from waypost._client.thread import ClientLoop
@@ -44,8 +47,9 @@ _seed: Final = random.Random.seed
 _try_lock: Final = disk.try_lock
 
 
-def apply(patch: pytest.MonkeyPatch, seed: int) -> None:
-    """Apply all patches, until ``patch`` is undone."""
+def apply(undo: ExitStack, seed: int) -> None:
+    """Apply all patches, until ``undo`` is closed."""
+    patch = undo.enter_context(pytest.MonkeyPatch.context())
 
     def replace(owner: object, name: str, virtual: Callable[..., Any]) -> None:
         real = getattr(owner, name)
@@ -62,6 +66,7 @@ def apply(patch: pytest.MonkeyPatch, seed: int) -> None:
     replace(socket, "gethostname", lambda process: process.machine.name)
     replace(socket, "if_nameindex", lambda _: [])
     replace(select, "poll", _Poll)
+    replace(ports, "_reserve", _reserve_port)
     patch.setattr(own_host, "_socket", socket)
     patch.setattr(app, "HAS_OPERATOR_SOCKET", False)
     for module in (listeners, agent_app):
@@ -71,7 +76,11 @@ def apply(patch: pytest.MonkeyPatch, seed: int) -> None:
     patch.setattr(random, "_urandom", os.urandom)
     replace(random.Random, "seed", _seed_generator)
     for generator in (random, rng._random):  # These exist before any process does.
+        undo.callback(generator.setstate, generator.getstate())
         generator.seed(seed)
+    # The times of automatic collections, and of their finalizers, depend on the earlier tests.
+    undo.callback(gc.set_threshold, *gc.get_threshold())
+    gc.set_threshold(0)
     for module in (jwt.api_jwt, options, console_handlers, scheduled_backups):
         patch.setattr(module, "datetime", _Datetime)
 
@@ -99,6 +108,11 @@ def _new_socket(
     if fileno is not None:
         return process.sockets[fileno]
     return (TcpSocket if type == socket.SOCK_STREAM else UdpSocket)(process, family)
+
+
+def _reserve_port(process: "Process", port: int) -> None:
+    """Reserve a port for ``free_ports``, but only until the world ends."""
+    UdpSocket(process, socket.AF_INET).bind(("127.0.0.1", port + 1000))
 
 
 def _getaddrinfo(

@@ -266,6 +266,8 @@ class Call:
     method: str
     began_s: float
     ended_s: float = math.inf
+    host: str = ""
+    """The host of the URL, which is an address or the service's name."""
     provider: str = ""
     """The name of the provider that responded."""
     error: str = ""
@@ -308,8 +310,8 @@ class Consumer(Program):
     async def _call(self, client: httpx2.AsyncClient, service: str, method: str) -> None:
         call = Call(self, service, method, self.world.elapsed_s)
         try:
-            host = self.process.rng.choice(await self._look_up(client, service))
-            response = await client.request(method, f"http://{host}/")
+            call.host = self.process.rng.choice(await self._look_up(client, service))
+            response = await client.request(method, f"http://{call.host}/")
             call.provider = response.text
             call.error = "" if response.is_success else f"status {response.status_code}"
         except (httpx2.TransportError, LookupFailed) as error:

@@ -1,7 +1,6 @@
 """Run generated scenarios, and shrink those that fail."""
 
 import asyncio
-import gc
 import hashlib
 import tempfile
 from collections.abc import Sequence
@@ -72,7 +71,6 @@ async def _findings(directory: Path, setup: Setup, steps: list[Step]) -> list[Fi
             await perform(deployment, setup, steps)
     except (AssertionError, TimeoutError) as error:
         return [Finding("failed step", str(error) or "An operation did not end.")]
-    gc.collect()  # A task reports an unretrieved exception only when it is collected.
     return await judge(deployment)
 
 

@@ -5,6 +5,8 @@ deploy, but not during a fault. The list also has every provider that the compar
 reached. The deployment knows when each provider was down, so the control needs no calls of its own.
 """
 
+import gc
+import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -24,7 +26,7 @@ from tests.virtual.programs import (
     PythonProvider,
 )
 
-RECOVERY_S: Final = 30.0
+_RECOVERY_S: Final = 30.0
 """How long a fault may have effects after its repair. It covers the clients' longest backoff."""
 _HEAL_S: Final = 120
 """How long the deployment may take to heal, which includes TCP's longest retransmission timeout."""
@@ -59,16 +61,17 @@ async def verify(deployment: Deployment) -> None:
 
 
 async def judge(deployment: Deployment, heal_s: int = _HEAL_S) -> list[Finding]:
-    """Wait until the deployment has healed, and return the findings of its whole life."""
+    """Wait until the deployment has healed, and return the findings of the whole run."""
     for _ in range(heal_s):
         await advance(1)
         if not (defects := list(_defects(deployment))):
             break
+    gc.collect()  # A task reports an unretrieved exception only when it is collected.
     return [
         *(Finding("exception", error) for error in deployment.world.errors),
         *(Finding("not healed", defect) for defect in defects),
         *_failed_requests(deployment),
-        *(Finding("false drain", each) for each in deployment.false_drains),
+        *_false_drains(deployment),
         *_failed_calls(deployment),
     ]
 
@@ -97,11 +100,19 @@ def _faults(deployment: Deployment, from_s: float, until_s: float) -> list[Fault
 
 def _failed_requests(deployment: Deployment) -> Iterator[Finding]:
     """Require that the operator's requests survive the loss of one other node."""
-    for node, began_s, ended_s, error in deployment.failed_requests:
+    for node, began_s, ended_s, error, needs_all in deployment.failed_requests:
         faults = _faults(deployment, began_s - _ELECTION_S, ended_s)
         lost = {each for fault in faults for each in fault.programs if isinstance(each, Node)}
-        if len(lost) < 2 and node not in lost:
+        if len(lost) < (1 if needs_all else 2) and node not in lost:
             yield Finding("failed request", f"Node {node} responded at {ended_s:.3f} s: {error!r}")
+
+
+def _false_drains(deployment: Deployment) -> Iterator[Finding]:
+    """Require that a drain overlooks only the consumers that had lost their connections."""
+    for consumer, provider, at_s, was_counted in deployment.missed_drains:
+        faults = _faults(deployment, 0, at_s)
+        if was_counted or all(_recovered_s(each, [consumer]) < at_s for each in faults):
+            yield Finding("false drain", f"{consumer} may still call {provider} at {at_s:.3f} s.")
 
 
 def _failed_calls(deployment: Deployment) -> Iterator[Finding]:
@@ -129,7 +140,8 @@ def _better_choices(deployment: Deployment, call: Call) -> list[Provider]:
         if each.error_rate or each.removed_s < call.ended_s or _was_down(deployment, each, call)
     ]
     is_retried = isinstance(call.consumer, PythonConsumer) and call.method == "GET"
-    if len(failing) > is_retried and not call.found_none:
+    tried = [each for each in failing if call.host in (each.address, call.service)]
+    if len(tried) > is_retried and not call.found_none:
         return []
     reached = {each.provider for each in call.consumer.calls if each.ended_s < call.began_s}
     listed = [each for each in known if each.added_s <= edited_s or each.name in reached]
@@ -137,12 +149,21 @@ def _better_choices(deployment: Deployment, call: Call) -> list[Provider]:
 
 
 def _last_edit_s(deployment: Deployment, call: Call) -> float:
-    """Return the last time before a call at which no fault had any effect."""
+    """Return the last time before a call at which its consumer could follow the deploys."""
+    programs = [call.consumer, *(p for p in deployment.all_providers if p.service == call.service)]
     edited_s = call.began_s
     for fault in reversed(deployment.faults):
-        if fault.began_s <= edited_s <= fault.ended_s + RECOVERY_S:
+        if fault.began_s <= edited_s <= _recovered_s(fault, programs):
             edited_s = fault.began_s
     return edited_s
+
+
+def _recovered_s(fault: Fault, programs: Sequence[Program]) -> float:
+    """Return the time until which a fault can keep one of the programs from the registry."""
+    nodes = sum(isinstance(each, Node) for each in fault.programs)
+    if nodes > 1 or any(_silences(fault, each) for each in programs):
+        return fault.ended_s + _RECOVERY_S
+    return fault.ended_s + _ELECTION_S if nodes else -math.inf
 
 
 def _was_down(deployment: Deployment, program: Program, call: Call) -> bool:
@@ -157,7 +178,7 @@ def _limit(deployment: Deployment, call: Call, working: Sequence[Provider]) -> s
         return "the consumer's agent is down"
     outages = _outages(deployment, call, call.consumer)
     if isinstance(call.consumer, ConsulConsumer) and call.found_none and outages:
-        since_s = outages[0].began_s - _REFRESH_S
+        since_s = _last_edit_s(deployment, call) - _REFRESH_S
         if any(since_s < each < call.ended_s for each in deployment.rotations_s):
             return "an agent gets a new default token during an outage"
     limits = [
@@ -173,7 +194,8 @@ def _limit_of_return(deployment: Deployment, call: Call, provider: Provider) -> 
     if not (downtimes := [each for each in faults if each.stops(provider)]):
         return ""
     last = downtimes[-1]
-    if isinstance(provider, ConsulProvider) and call.began_s < last.ended_s + 2 * CHECK_INTERVAL_S:
+    is_checked = isinstance(provider, ConsulProvider) and last.kind != "restart"
+    if is_checked and call.began_s < last.ended_s + 2 * CHECK_INTERVAL_S:
         return "a provider has returned since its last check"
     if any(each is not last for each in _outages(deployment, call, provider, call.consumer)):
         return "a provider returns during an outage"
@@ -182,8 +204,8 @@ def _limit_of_return(deployment: Deployment, call: Call, provider: Provider) -> 
 
 def _limit_of_silence(deployment: Deployment, call: Call, provider: Provider) -> str:
     """Explain why Consul and DNS lookups omit a provider that has lost the registry."""
-    recent = _faults(deployment, call.began_s - RECOVERY_S, call.ended_s)
-    own = [each for each in recent if _silences(each, provider)]
+    recent = _faults(deployment, call.began_s - _RECOVERY_S, call.ended_s)
+    own = [each for each in recent if _silences(each, provider) and not each.stops(provider)]
     if isinstance(call.consumer, PythonConsumer) or not own:
         return ""
     if call.ended_s - own[0].began_s > _PAUSE_S:
@@ -196,21 +218,18 @@ def _limit_of_silence(deployment: Deployment, call: Call, provider: Provider) ->
         and own[0].began_s < each.removed_s
     ]
     histories = {tuple(_silences(fault, each) for fault in recent) for each in replicas}
-    if len(replicas) == 1 or len(histories) > 1 or own[0].kind == "slow":
+    if len(replicas) == 1 or len(histories) > 1:
         return "a provider falls silent alone"
-    if _outages(deployment, call):
+    meanwhile = _faults(deployment, own[0].began_s - _ELECTION_S, call.ended_s)
+    if any(isinstance(each, Node) for fault in meanwhile for each in fault.programs):
         return "providers fall silent while a node fails"
     return ""
 
 
 def _outages(deployment: Deployment, call: Call, *programs: Program) -> list[Fault]:
     """Return the recent faults that can have kept one of the programs from the registry."""
-    return [
-        fault
-        for fault in _faults(deployment, call.began_s - RECOVERY_S, call.ended_s)
-        if any(isinstance(each, Node) for each in fault.programs)
-        or any(_silences(fault, each) for each in programs)
-    ]
+    faults = _faults(deployment, 0, call.ended_s)
+    return [each for each in faults if call.began_s <= _recovered_s(each, programs)]
 
 
 def _silences(fault: Fault, program: Program) -> bool:

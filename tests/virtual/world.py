@@ -15,14 +15,12 @@ import math
 import selectors
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from random import Random
 from typing import Any, Final
 
-import pytest
-
 from tests.virtual import patches
-from tests.virtual.clocks import running
+from tests.virtual.clocks import real_s, running
 from tests.virtual.network import Machine, Network, Socket
 
 Main = Callable[[asyncio.Event], Coroutine[Any, Any, None]]
@@ -37,6 +35,8 @@ _MAIN_ITERATION_NS: Final = 1_000
 """The pause of the main process. It is tiny, but lets a busy wait advance the clock."""
 _DISK_DELAY_S: Final = 0.002
 """The mean duration of a sync on a cloud disk."""
+_REAL_TIMEOUT_S: Final = 600.0
+"""The limit for one run. An event loop can swallow the earlier exception of pytest-timeout."""
 _EXIT_S: Final = 60.0
 """How long programs may take to return when the world ends. It exceeds all shutdown timeouts."""
 
@@ -58,11 +58,13 @@ class World:
         self.processes: list[Process] = []
         self._events: list[tuple[int, int, Callable[[], object]]] = []
         self._order = itertools.count()
-        self._patch, self._log = pytest.MonkeyPatch(), _LogHandler()
         self._is_ending = False
-        patches.apply(self._patch, seed)
-        self._log_level = _LOGGER.level
-        _LOGGER.addHandler(self._log)
+        self._real_deadline_s = real_s() + _REAL_TIMEOUT_S
+        self._undo = undo = ExitStack()
+        patches.apply(undo, seed)
+        _LOGGER.addHandler(handler := _LogHandler())
+        undo.callback(_LOGGER.removeHandler, handler)
+        undo.callback(_LOGGER.setLevel, _LOGGER.level)
         self.main = MainProcess(self, "test", self.network.machine("test"))
 
     @property
@@ -104,6 +106,7 @@ class World:
 
     def run_next_event(self) -> None:
         assert self._events, "Every task waits, and no timer is set."
+        assert real_s() < self._real_deadline_s, "The run takes too long. Look for a busy loop."
         when_ns, _, event = heapq.heappop(self._events)
         self.now_ns = max(self.now_ns, when_ns)
         self.digest = hash((self.digest, when_ns))
@@ -112,15 +115,11 @@ class World:
     def end(self) -> None:
         """Let all programs close their files, including the killed ones, and undo the patches."""
         self._is_ending = True
-        try:
+        with self._undo:
             for name in self.network.machines:
                 self.cut_power(name)
             for process in self.processes:
                 process.clean_up()
-        finally:
-            _LOGGER.removeHandler(self._log)
-            _LOGGER.setLevel(self._log_level)
-            self._patch.undo()
 
 
 class _LogHandler(logging.Handler):
@@ -185,7 +184,6 @@ class Process(asyncio.SelectorEventLoop):
         self.hashes = itertools.count(1)
         self.sockets: dict[int, Socket] = {}
         self.is_alive, self.is_paused = True, False
-        self.mean_disk_delay_s = _DISK_DELAY_S
         self._stop_signal, self._exited = asyncio.Event(), asyncio.Event()
         self._due_ns = math.inf
         super().__init__(_Selector(self.sockets))
@@ -227,7 +225,7 @@ class Process(asyncio.SelectorEventLoop):
         self._wake()
 
     def disk_delay_s(self) -> float:
-        return self.rng.expovariate(1 / self.mean_disk_delay_s)
+        return self.rng.expovariate(1 / _DISK_DELAY_S)
 
     def notify(self, fd: int) -> None:
         """Wake the process, because a socket may have become ready."""
