@@ -137,6 +137,8 @@ def by_secret_file(m: TappedMachines) -> None:
     by_secret, server = ("--secret-file", str(secret)), m.hosts["b"]
     (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
     fake = {"LD_PRELOAD": str(library), "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    # With its workaround for old versions of glibc, libfaketime also shifts monotonic timeouts.
+    fake["FAKETIME_FORCE_MONOTONIC_FIX"] = "0"
     # The second time, c has been off for a year by its own clock.
     for clocks, event in (
         ({"c": "+20y", "a": "-20y", "b": "+0"}, "allowed"),
