@@ -28,8 +28,8 @@ from tests.virtual.programs import (
 
 _RECOVERY_S: Final = 30.0
 """How long a fault may have effects after its repair. It covers the clients' longest backoff."""
-_HEAL_S: Final = 120
-"""How long the deployment may take to heal, which includes TCP's longest retransmission timeout."""
+_HEAL_S: Final = 360
+"""How long the deployment may take to heal. Dead instances can stay for a whole eviction pause."""
 _QUIET_S: Final = 5.0
 """How long all calls must have succeeded for the deployment to count as healed."""
 _PAUSE_S: Final = 300.0
