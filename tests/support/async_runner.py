@@ -21,12 +21,10 @@ import pytest
 # pytest-timeout raises from a signal handler, and a loop may swallow that exception. Canceling
 # the test earlier shows the await that hangs, and leaves time for the teardown.
 TIMEOUT_FRACTION = 0.9
-# Longer than any scenario, and short enough for an idle cluster to reach within a few real minutes.
-VIRTUAL_TIMEOUT_S = 2 * 3600
 # Closing a connection ends its tasks only a few loop iterations later. Only leaks wait this long.
 TASK_EXIT_TIMEOUT_S = 2
 
-_timeout_key = pytest.StashKey[float]()
+TIMEOUT_KEY = pytest.StashKey[float]()
 
 
 def pytest_configure() -> None:
@@ -77,7 +75,9 @@ async def _leaked_tasks() -> list[str]:
 
 def _run(request: pytest.FixtureRequest, awaitable: Awaitable[Any]) -> Any:
     async def with_timeout() -> Any:
-        async with asyncio.timeout(request.node.stash.get(_timeout_key, None)):
+        is_virtual = request.node.get_closest_marker("virtual_time")  # Its world has the timeout.
+        timeout_s = None if is_virtual else request.node.stash.get(TIMEOUT_KEY, None)
+        async with asyncio.timeout(timeout_s):
             return await awaitable
 
     return request.getfixturevalue("async_runner").run(with_timeout())
@@ -86,10 +86,7 @@ def _run(request: pytest.FixtureRequest, awaitable: Awaitable[Any]) -> Any:
 @pytest.hookimpl(tryfirst=True)
 def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> None:
     """Record the timeout that pytest-timeout has chosen for the test."""
-    is_virtual = item.get_closest_marker("virtual_time")
-    item.stash[_timeout_key] = (
-        VIRTUAL_TIMEOUT_S if is_virtual else settings.timeout * TIMEOUT_FRACTION
-    )
+    item.stash[TIMEOUT_KEY] = settings.timeout * TIMEOUT_FRACTION
 
 
 @pytest.hookimpl(wrapper=True)

@@ -11,18 +11,29 @@ from collections import Counter
 from tests.support.async_runner import close_late_connections
 from tests.support.network_guard import sitecustomize as network_guard
 from tests.virtual.search import run, shrink
+from tests.virtual.steps import generate
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.virtual", description=__doc__)
     add = parser.add_argument
-    add("--seed", type=int, default=secrets.randbelow(10**9), help="the first seed (default: new)")
+    add("--seed", type=int, help="the first seed (default: new)")
     limit = parser.add_mutually_exclusive_group().add_argument
     limit("--seconds", type=float, default=60, help="how long to search (default: 60)")
     limit("--count", type=int, help="the number of seeds to run")
     limit("--steps", type=int, nargs="*", help="run only these steps, and print the timeline")
     add("--keep-going", action="store_true", help="list all failures instead of shrinking one")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.count is not None and options.count < 1:
+        parser.error("--count must be at least 1.")
+    if options.seed is None:
+        if options.steps is not None:
+            parser.error("--steps selects the steps of one seed. Pass --seed too.")
+        options.seed = secrets.randbelow(10**9)
+    count = len(generate(options.seed)[1])
+    if not set(options.steps or ()) <= set(range(count)):
+        parser.error(f"This seed has no such step. Use the numbers from 0 to {count - 1}.")
+    return options
 
 
 def main() -> int:

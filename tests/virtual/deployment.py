@@ -51,7 +51,7 @@ from waypost.errors import WaypostError
 
 P = TypeVar("P", bound=Program)
 _Send = Callable[[str, Any], Awaitable[object]]
-FaultKind = Literal["restart", "kill", "power", "pause", "cut", "slow"]
+FaultKind = Literal["restart", "kill", "power", "pause", "cut"]
 
 _READY_S: Final = 600.0
 """How long a program may take to become ready. Kubernetes gives a deploy the same time."""
@@ -63,6 +63,7 @@ _APPS: Final = "apps"
 
 async def advance(seconds: float = 0, *, minutes: float = 0) -> None:
     """Let virtual time pass."""
+    current_world()  # Fail instead of waiting on real time.
     await asyncio.sleep(seconds + 60 * minutes)
 
 
@@ -76,7 +77,7 @@ class Fault:
     ended_s: float = math.inf
 
     def stops(self, program: Program) -> bool:
-        return program in self.programs and self.kind not in ("cut", "slow")
+        return program in self.programs and self.kind != "cut"
 
 
 class FailedRequest(NamedTuple):
@@ -305,8 +306,7 @@ class Deployment:
     @contextmanager
     def cut_off(self, *programs: Program, **options: Any) -> Iterator[None]:
         """Cut the links from the programs' machines to the nodes. See ``Network.cut``."""
-        kind = "cut" if options.get("loss", 1) == 1 else "slow"
-        with self._fault(kind, self.neighbors(programs)):
+        with self._fault("cut", self.neighbors(programs)):
             machines = dict.fromkeys(each.machine for each in programs)
             link = self.world.network.cut(machines, [n.machine for n in self.nodes], **options)
             yield
@@ -424,6 +424,7 @@ class Deployment:
         return True
 
     async def _ready_node(self) -> Node:
+        assert self.nodes, "The deployment has no nodes. Call start_cluster first."
         ready = await wait_until(lambda: [n for n in self.nodes if n.is_ready], timeout_s=_READY_S)
         return self.world.main.rng.choice(ready)
 

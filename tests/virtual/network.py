@@ -103,7 +103,7 @@ class Network:
         one: Iterable[str],
         other: Iterable[str],
         *,
-        loss: float = 1.0,
+        loss: float | None = None,
         delay_s: float = 0.0,
         rejects: bool = False,
     ) -> LinkFault:
@@ -112,10 +112,11 @@ class Network:
         Args:
             one: The names of the machines on one side.
             other: The names of the machines on the other side.
-            loss: The fraction of the packets that is lost.
+            loss: The fraction of the packets that is lost. The default is 1, or 0 with a delay.
             delay_s: The mean delay that is added to the other packets.
             rejects: Whether a firewall responds to a lost TCP packet with a reset.
         """
+        loss = float(not delay_s) if loss is None else loss
         self.faults.append(fault := LinkFault(self, list(one), list(other), loss, delay_s, rejects))
         self.world.note(str(fault))
         return fault

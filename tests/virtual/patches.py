@@ -159,6 +159,8 @@ class _Datetime(datetime):
 
 def _start_thread(process: "Process", thread: threading.Thread) -> None:
     """Run a thread's function to its end on the event loop, after a delay."""
+    # A subclass, such as the worker of anyio, usually waits for work forever.
+    assert type(thread) is threading.Thread, f"{thread} would block the world. Use real time."
     process.call_later(process.disk_delay_s(), thread.run)
 
 

@@ -1,11 +1,14 @@
 """Pytest plugin for the tests that are marked ``virtual_time``."""
 
 import asyncio
+import math
 import shlex
 from collections.abc import Generator
 from typing import Any, Final
 
 import pytest
+
+from tests.support.async_runner import TIMEOUT_KEY
 
 _WORLD: Final = pytest.StashKey[Any]()
 _TIMELINE_LINES: Final = 300
@@ -24,8 +27,16 @@ def new_virtual_loop(item: pytest.Item) -> asyncio.AbstractEventLoop:
     """Create a world for a test, and return its main loop."""
     from tests.virtual.world import World  # It imports the server, which some tests lack.
 
-    item.stash[_WORLD] = World(item.config.option.seed)
+    item.stash[_WORLD] = World(item.config.option.seed, item.stash.get(TIMEOUT_KEY, math.inf))
     return item.stash[_WORLD].main
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """Fail on an error in another process. A test that expects one must clear the list."""
+    yield
+    if (world := item.stash.get(_WORLD, None)) and world.errors:
+        pytest.fail("\n".join(world.errors), pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -83,6 +83,7 @@ def shrink(failed: Run) -> Run:
         attempt = run(failed.seed, numbers)
         if any(each.rule == rule for each in attempt.unexplained):
             smallest = attempt
+            print("It still fails with --steps", *numbers, flush=True)
         return smallest is attempt
 
     ddmin(failed.numbers, fails, _SHRINK_ATTEMPTS)

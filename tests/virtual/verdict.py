@@ -51,7 +51,8 @@ class Finding(NamedTuple):
     """The known limit that explains the finding, if any. design/virtual-time.md lists them."""
 
     def __str__(self) -> str:
-        return f"{self.rule}: {self.details}"
+        limit = self.limit and f" This is a known limit: {self.limit}."
+        return f"{self.rule}: {self.details}{limit}"
 
 
 async def verify(deployment: Deployment) -> None:
@@ -62,6 +63,8 @@ async def verify(deployment: Deployment) -> None:
 
 async def judge(deployment: Deployment, heal_s: int = _HEAL_S) -> list[Finding]:
     """Wait until the deployment has healed, and return the findings of the whole run."""
+    unrepaired = [each for each in deployment.faults if each.ended_s == math.inf]
+    assert not unrepaired, f"{unrepaired} has not ended. Leave its block normally first."
     for _ in range(heal_s):
         await advance(1)
         if not (defects := list(_defects(deployment))):

@@ -36,7 +36,7 @@ _MAIN_ITERATION_NS: Final = 1_000
 _DISK_DELAY_S: Final = 0.002
 """The mean duration of a sync on a cloud disk."""
 _REAL_TIMEOUT_S: Final = 600.0
-"""The limit for one run. An event loop can swallow the earlier exception of pytest-timeout."""
+"""The default limit for one run. The longest generated scenario needs a minute."""
 _EXIT_S: Final = 60.0
 """How long programs may take to return when the world ends. It exceeds all shutdown timeouts."""
 
@@ -50,7 +50,7 @@ class World:
         digest: A hash of the time of every packet and loop iteration so far.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, real_timeout_s: float = _REAL_TIMEOUT_S) -> None:
         self.seed, self.now_ns, self.digest = seed, _START_NS, 0
         self.timeline: list[str] = []
         self.errors: list[str] = []
@@ -59,7 +59,7 @@ class World:
         self._events: list[tuple[int, int, Callable[[], object]]] = []
         self._order = itertools.count()
         self._is_ending = False
-        self._real_deadline_s = real_s() + _REAL_TIMEOUT_S
+        self._real_deadline_s = real_s() + real_timeout_s
         self._undo = undo = ExitStack()
         patches.apply(undo, seed)
         _LOGGER.addHandler(handler := _LogHandler())
@@ -106,7 +106,9 @@ class World:
 
     def run_next_event(self) -> None:
         assert self._events, "Every task waits, and no timer is set."
-        assert real_s() < self._real_deadline_s, "The run takes too long. Look for a busy loop."
+        if real_s() > self._real_deadline_s:
+            self._real_deadline_s += _EXIT_S  # The teardown needs the loop too.
+            raise TimeoutError("The run takes too much real time. See the end of its timeline.")
         when_ns, _, event = heapq.heappop(self._events)
         self.now_ns = max(self.now_ns, when_ns)
         self.digest = hash((self.digest, when_ns))
@@ -330,6 +332,9 @@ class Process(asyncio.SelectorEventLoop):
 
         self.create_task(run())
         return asyncio.wrap_future(outcome, loop=self)
+
+    async def _sock_sendfile_native(self, *_: object) -> int:
+        raise asyncio.SendfileNotAvailableError  # The kernel would write to a real descriptor.
 
     def _make_self_pipe(self) -> None:
         pass

@@ -21,10 +21,8 @@ SAMPLE_INTERVAL_S = 0.1
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Node]:
-    node = await start_node(tmp_path)
-    yield node
-    assert not node.world.errors
+async def node(tmp_path: Path) -> Node:
+    return await start_node(tmp_path)
 
 
 @pytest.fixture

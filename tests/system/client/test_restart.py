@@ -1,7 +1,6 @@
 """Tests for providers and consumers while the registry is killed and restarted."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -17,10 +16,8 @@ pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture(params=["in memory", "durable"])
-async def server(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Node]:
-    server = await start_node(tmp_path if request.param == "durable" else None)
-    yield server
-    assert not server.world.errors
+async def server(request: pytest.FixtureRequest, tmp_path: Path) -> Node:
+    return await start_node(tmp_path if request.param == "durable" else None)
 
 
 class WatchLog:

@@ -22,7 +22,7 @@ FAULT_S = 3
 
 
 @pytest.fixture(params=["raft", pytest.param("paxos", marks=pytest.mark.prove)])
-async def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[list[Node]]:
+async def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> list[Node]:
     nodes = [Node(name) for name in "abc"]
     for node in nodes:
         node.config = NodeConfig(
@@ -33,8 +33,7 @@ async def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
             engine=request.param,
         )
     await asyncio.gather(*(node.start() for node in nodes))
-    yield nodes
-    assert not nodes[0].world.errors
+    return nodes
 
 
 @asynccontextmanager

@@ -2,6 +2,7 @@
 
 import pytest
 
+import waypost
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Issuer
 from tests.virtual.verdict import verify
@@ -62,3 +63,21 @@ async def test_expired_logins_lose_no_call(deployment: Deployment) -> None:
         assert not deployment.leader.instances("orders")
 
     await verify(deployment)
+
+
+async def test_faulty_canary_loses_the_calls_of_all_consumers(deployment: Deployment) -> None:
+    await deployment.start_cluster("a")
+    await deployment.deploy("orders", "1")
+    consumers = await deployment.start_consumers("orders")
+    consumers[0].calls_per_s = 10
+    await advance(15)
+
+    async with waypost.connect(deployment.operator_at(deployment.leader), cache_dir=None) as admin:
+        rollout = await admin.start_rollout("orders", "2", steps=[30, 100])
+        stable, canary = await deployment.scale("orders", 2, "2")
+        canary.error_rate = 0.5
+        await admin.wait_for_rollout(rollout)
+    await advance(30)
+
+    await verify(deployment)
+    assert {call.provider for each in consumers for call in each.calls[-10:]} == {stable.name}

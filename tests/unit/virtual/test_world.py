@@ -1,4 +1,4 @@
-"""The sockets in memory. The tests without a fault also run on the kernel, as a reference."""
+"""Virtual sockets and processes. Tests without a fault also run on the kernel, as a reference."""
 
 import asyncio
 import socket
@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.virtual.world import Process, current_world
+from tests.virtual.world import Process, World, current_world
 
 Pair = tuple[socket.socket, socket.socket]
 
@@ -132,3 +132,13 @@ async def echo() -> AsyncIterator[tuple[Process, asyncio.StreamReader, asyncio.S
     await asyncio.sleep(0.5)
     with closing(writer):
         yield process, reader, writer
+
+
+def test_run_that_never_ends_fails_on_real_time() -> None:
+    async def spin() -> None:
+        while True:
+            await asyncio.sleep(1)
+
+    world = World(seed=1, real_timeout_s=0.01)
+    with asyncio.Runner(loop_factory=lambda: world.main) as runner, pytest.raises(TimeoutError):
+        runner.run(spin())

@@ -63,3 +63,4 @@ async def test_unhandled_exception_is_found(deployment: Deployment) -> None:
     deployment.leader.process.call_soon_threadsafe(lambda: 1 / 0)
 
     assert await broken_rules(deployment) == {"exception"}
+    deployment.world.errors.clear()
