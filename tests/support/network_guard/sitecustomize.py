@@ -26,9 +26,8 @@ NAMESPACE_VARIABLE = "NETWORK_GUARD_NAMESPACE"
 _DISCARD_PORT = 9
 _SEND_EVENTS = frozenset({"socket.connect", "socket.sendto", "socket.sendmsg"})
 _LOOKUP_EVENTS = frozenset({"socket.getaddrinfo", "socket.gethostbyname"})
-_EVENTS = _SEND_EVENTS | _LOOKUP_EVENTS | {"import"}
+_EVENTS = _SEND_EVENTS | _LOOKUP_EVENTS
 _LOCAL_NAMES = frozenset({"", "localhost", _socket.gethostname().lower()})
-_is_uvloop_guarded = False
 
 
 def network_namespace() -> str:
@@ -76,7 +75,32 @@ def install() -> None:
     """Turn the guard on until the process exits."""
     sys.addaudithook(_audit)
     if "uvloop" in sys.modules:
-        _guard_uvloop()
+        _guard_uvloop(sys.modules["uvloop"])
+    else:
+        sys.meta_path.insert(0, _UvloopFinder)
+
+
+class _UvloopFinder:
+    """Guards uvloop when it is imported.
+
+    The audit event for imports cannot do that. CPython 3.15 would run the module again after the
+    hook has imported it, and so replace the guarded class.
+    """
+
+    @classmethod
+    def find_spec(cls, name: str, *args: "Any") -> "Any":
+        if name != "uvloop":
+            return None
+        specs = (each.find_spec(name, *args) for each in sys.meta_path if each is not cls)
+        if spec := next(filter(None, specs), None):
+            execute = spec.loader.exec_module
+
+            def execute_and_guard(module: "Any") -> None:
+                execute(module)
+                _guard_uvloop(module)
+
+            spec.loader.exec_module = execute_and_guard
+        return spec
 
 
 def _audit(event: str, args: "tuple[Any, ...]") -> None:
@@ -84,10 +108,8 @@ def _audit(event: str, args: "tuple[Any, ...]") -> None:
         return
     if event in _LOOKUP_EVENTS:
         _check_lookup(args[0])
-    elif event in _SEND_EVENTS:
+    else:
         _check_socket(*args, is_connect=event == "socket.connect")
-    elif args[0] == "uvloop":
-        _guard_uvloop()
 
 
 def _log(attempt: str) -> None:
@@ -121,13 +143,8 @@ def _check_socket(sock: "Any", address: "Any", *, is_connect: bool) -> None:
         _check_address(*address[:2])
 
 
-def _guard_uvloop() -> None:
+def _guard_uvloop(uvloop: "Any") -> None:
     """Wrap the methods of uvloop that bypass the ``socket`` module and its audit events."""
-    global _is_uvloop_guarded  # noqa: PLW0603
-    if _is_uvloop_guarded:
-        return
-    _is_uvloop_guarded = True  # The import below raises the audit event again.
-    import uvloop
 
     def connection(_: "Any" = None, host: "Any" = None, port: "Any" = None, **__: "Any") -> None:
         _check_address(host, port)
