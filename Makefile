@@ -11,11 +11,13 @@ MINUTES ?= 60
 unexport PYTHONDONTWRITEBYTECODE
 # The locked autobahn, which daphne needs, has no wheel for 3.15. Build it without a C compiler.
 export AUTOBAHN_USE_NVX = 0
+# A run on virtual time repeats only if sets of strings have the same order.
+SEEDED = PYTHONHASHSEED=0 $(BIN)/python
 # The tests spend most of their time waiting, so there are more workers than cores.
-PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup $(ONLY)
+PYTEST = $(SEEDED) -m pytest --numprocesses $(WORKERS) --dist loadgroup $(ONLY)
 WORKERS ?= 6
 # Forked workers share one collection of the tests, but forking is safe only on Linux.
-FORKED = $(BIN)/python -m pytest --forks=$(WORKERS) $(ONLY)
+FORKED = $(SEEDED) -m pytest --forks=$(WORKERS) $(ONLY)
 # These plugins are slow to import. Only test-interop needs one of them, Schemathesis.
 LIGHT = -p no:schemathesis -p no:faker -p no:anyio
 

@@ -3,6 +3,7 @@
 import argparse
 import gc
 import itertools
+import os
 import secrets
 import sys
 import time
@@ -39,6 +40,8 @@ def _parse_arguments() -> argparse.Namespace:
 def main() -> int:
     """Return 1 if a run has a finding that no known limit explains."""
     options = _parse_arguments()
+    if sys.flags.hash_randomization:  # The order of a set of strings must repeat too.
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     network_guard.install()
     close_late_connections()
     gc.freeze()

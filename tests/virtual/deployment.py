@@ -205,6 +205,7 @@ class Deployment:
         """Stop a provider gracefully. If it is down, wait until it can deregister."""
         await wait_until(lambda: not self.is_down(provider), timeout_s=_READY_S)
         self.programs.remove(provider)
+        provider.stopping_s = self.world.elapsed_s
         await provider.process.terminate()
         provider.removed_s = self.world.elapsed_s
 

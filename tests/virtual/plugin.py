@@ -2,7 +2,9 @@
 
 import asyncio
 import math
+import os
 import shlex
+import sys
 from collections.abc import Generator
 from typing import Any, Final
 
@@ -21,6 +23,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "virtual_time: runs an async test in tests/virtual")
+
+
+def pytest_collection_finish() -> None:
+    # Real nodes must agree with each other although their hash seeds differ.
+    os.environ.pop("PYTHONHASHSEED", None)
 
 
 def new_virtual_loop(item: pytest.Item) -> asyncio.AbstractEventLoop:
@@ -45,7 +52,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
     report = yield
     if world := item.stash.get(_WORLD, None):
         if report.failed:
-            command = f".venv/bin/pytest --seed {world.seed} {shlex.quote(item.nodeid)}"
+            command = (
+                f"PYTHONHASHSEED=0 {shlex.quote(sys.executable)} -m pytest --seed {world.seed} "
+                f"{shlex.quote(item.nodeid)}"
+            )
             lines = *world.timeline[-_TIMELINE_LINES:], f"To repeat this run: {command}"
             report.sections.append((f"Timeline {report.when}", "\n".join(lines)))
         if report.when == "teardown":

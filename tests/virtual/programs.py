@@ -180,7 +180,8 @@ class Provider(Program):
         error_rate: The fraction of the calls that get status 500.
         latency_s: The mean time for a response.
         added_s: When the deployment first found the provider ready.
-        removed_s: When the deployment stopped the provider for good.
+        stopping_s: When the deployment began to remove the provider.
+        removed_s: When the removed provider had exited.
     """
 
     def __init__(self, name: str, machine: str, service: str, version: str, port: int) -> None:
@@ -188,7 +189,7 @@ class Provider(Program):
         self.service, self.version, self.port = service, version, port
         self.address = f"{self.ip}:{port}"
         self.error_rate, self.latency_s = 0.0, 0.005
-        self.added_s = self.removed_s = math.inf
+        self.added_s = self.stopping_s = self.removed_s = math.inf
 
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -39,7 +40,7 @@ class Run(NamedTuple):
         """Return the steps, the first unexplained findings and the command that repeats the run."""
         setup, steps = generate(self.seed)
         numbers = " ".join(map(str, self.numbers))
-        command = f".venv/bin/python -m tests.virtual --seed {self.seed} --steps {numbers}"
+        command = f"{sys.executable} -m tests.virtual --seed {self.seed} --steps {numbers}"
         lines = [f"Seed {self.seed}: {setup}"]
         lines += (f"  {n:2}. after {steps[n].at_s:7.3f} s, {steps[n]}" for n in self.numbers)
         lines += map(str, self.unexplained[:3])

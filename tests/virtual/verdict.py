@@ -148,7 +148,7 @@ def _better_choices(deployment: Deployment, call: Call) -> list[Provider]:
         return []
     reached = {each.provider for each in call.consumer.calls if each.ended_s < call.began_s}
     listed = [each for each in known if each.added_s <= edited_s or each.name in reached]
-    return [each for each in listed if each not in failing]
+    return [each for each in listed if each not in failing and call.ended_s < each.stopping_s]
 
 
 def _last_edit_s(deployment: Deployment, call: Call) -> float:
