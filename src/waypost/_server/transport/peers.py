@@ -600,7 +600,8 @@ class PeerLink(asyncio.Protocol):
         self._is_flush_due = False
         if self._outbox and self._transport is not None:
             self._has_sent = True
-            self._transport.writelines(self._outbox)
+            # CPython 3.12 needs nonempty chunks.
+            self._transport.writelines([*filter(None, self._outbox)])
         self._outbox = []
         self._outbox_bytes = 0
 

@@ -611,7 +611,7 @@ class HttpConnection(asyncio.Protocol):
         if self._scheme == "https":
             write_to_tls(transport, b"".join(parts))
         else:
-            transport.writelines(parts)
+            transport.writelines([*filter(None, parts)])  # CPython 3.12 needs nonempty chunks.
         if self._drained is not None:
             self._count_lasting()
             # Without TLS, the transport refers to the body, which other connections may share.
