@@ -19,7 +19,7 @@ from selectors import EVENT_READ, EVENT_WRITE
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 if TYPE_CHECKING:
-    from tests.virtual.world import Process, World
+    from tests.virtual.world import Process, VirtualWorld
 
 Address = tuple[str, int]
 _Segment = bytes | Literal["SYN", "SYN-ACK", "FIN"]
@@ -84,7 +84,7 @@ class LinkFault:
 class Network:
     """The machines of a world, and the faults of their links."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: "VirtualWorld") -> None:
         self.world = world
         self.machines: dict[str, Machine] = {}
         self.faults: list[LinkFault] = []

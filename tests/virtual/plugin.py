@@ -32,9 +32,11 @@ def pytest_collection_finish() -> None:
 
 def new_virtual_loop(item: pytest.Item) -> asyncio.AbstractEventLoop:
     """Create a world for a test, and return its main loop."""
-    from tests.virtual.world import World  # It imports the server, which some tests lack.
+    from tests.virtual.world import VirtualWorld  # It imports the server, which some tests lack.
 
-    item.stash[_WORLD] = World(item.config.option.seed, item.stash.get(TIMEOUT_KEY, math.inf))
+    item.stash[_WORLD] = VirtualWorld(
+        item.config.option.seed, item.stash.get(TIMEOUT_KEY, math.inf)
+    )
     return item.stash[_WORLD].main
 
 

@@ -12,7 +12,7 @@ from simulator.checkers.minimise import ddmin
 from tests.virtual.deployment import Deployment
 from tests.virtual.steps import Setup, Step, generate, perform
 from tests.virtual.verdict import Finding, judge
-from tests.virtual.world import World
+from tests.virtual.world import VirtualWorld
 
 _SCENARIO_S: Final = 1800
 """A scenario that takes longer is stuck. The longest fault lasts a quarter of this time."""
@@ -54,7 +54,7 @@ def run(seed: int, numbers: Sequence[int] | None = None) -> Run:
     """Run the scenario of a seed in a new world, with all of its steps or with some."""
     setup, steps = generate(seed)
     numbers = range(len(steps)) if numbers is None else numbers
-    world = World(seed)
+    world = VirtualWorld(seed)
     with (
         tempfile.TemporaryDirectory(prefix="waypost-virtual-") as directory,
         asyncio.Runner(loop_factory=lambda: world.main) as runner,

@@ -41,7 +41,7 @@ _EXIT_S: Final = 60.0
 """How long programs may take to return when the world ends. It exceeds all shutdown timeouts."""
 
 
-class World:
+class VirtualWorld:
     """The clock, the network and the processes of one run. Closing ``main`` ends the world.
 
     Attributes:
@@ -180,7 +180,7 @@ class Process(asyncio.SelectorEventLoop):
 
     is_main = False
 
-    def __init__(self, world: World, name: str, machine: Machine) -> None:
+    def __init__(self, world: VirtualWorld, name: str, machine: Machine) -> None:
         self.world, self.name, self.machine = world, name, machine
         self.rng = Random(f"{world.seed} {name} {world.now_ns}")
         self.hashes = itertools.count(1)
@@ -389,7 +389,7 @@ def inside(process: Process) -> Iterator[None]:
         running.process = outer
 
 
-def current_world() -> World:
+def current_world() -> VirtualWorld:
     """Return the world in which the calling code runs."""
     assert running.process, "This code needs virtual time. Mark the test with 'virtual_time'."
     return running.process.world

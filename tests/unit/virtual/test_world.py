@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.virtual.world import Process, World, current_world
+from tests.virtual.world import Process, VirtualWorld, current_world
 
 Pair = tuple[socket.socket, socket.socket]
 
@@ -139,6 +139,6 @@ def test_run_that_never_ends_fails_on_real_time() -> None:
         while True:
             await asyncio.sleep(1)
 
-    world = World(seed=1, real_timeout_s=0.01)
+    world = VirtualWorld(seed=1, real_timeout_s=0.01)
     with asyncio.Runner(loop_factory=lambda: world.main) as runner, pytest.raises(TimeoutError):
         runner.run(spin())
