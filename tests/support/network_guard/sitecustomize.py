@@ -76,7 +76,7 @@ def install() -> None:
     sys.addaudithook(_audit)
     if "uvloop" in sys.modules:
         _guard_uvloop(sys.modules["uvloop"])
-    else:
+    elif _UvloopFinder not in sys.meta_path:
         sys.meta_path.insert(0, _UvloopFinder)
 
 
@@ -91,7 +91,9 @@ class _UvloopFinder:
     def find_spec(cls, name: str, *args: "Any") -> "Any":
         if name != "uvloop":
             return None
-        specs = (each.find_spec(name, *args) for each in sys.meta_path if each is not cls)
+        # A worker of pytest-xdist has two copies of this finder, which must not call each other.
+        later = sys.meta_path[sys.meta_path.index(cls) + 1 :]
+        specs = (each.find_spec(name, *args) for each in later)
         if spec := next(filter(None, specs), None):
             execute = spec.loader.exec_module
 
