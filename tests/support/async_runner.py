@@ -59,11 +59,21 @@ def async_runner(loop_factory: Callable[[], asyncio.AbstractEventLoop]) -> Itera
         yield runner
         leaked = runner.run(_leaked_tasks())
         gc.collect()  # A task reports an unretrieved exception only when it is collected.
+    errors = [each for each in errors if not _is_for_an_earlier_loop(each)]
     if errors:
         raise AssertionError(f"Unhandled event loop errors: {errors}") from errors[0].get(
             "exception"
         )
     assert not leaked, f"The test left tasks running: {leaked}"
+
+
+def _is_for_an_earlier_loop(context: dict[str, Any]) -> bool:
+    """Return True if grpc.aio could not deliver a late event to the loop of an earlier test.
+
+    All loops of a process read one completion queue, so the error appears on the current loop.
+    """
+    is_closed = str(context.get("exception")) == "Event loop is closed"
+    return is_closed and "PollerCompletionQueue" in context["message"]
 
 
 async def _leaked_tasks() -> list[str]:
