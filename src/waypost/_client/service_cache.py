@@ -168,23 +168,10 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
     if is_older(new.cluster, new.revision, new.as_of_ms, old):
         return None
     new = _with_rule_of(old, new)
-    if new.cluster == old.cluster and _is_shielded(old.rule, new.rule):
-        new = msgspec.structs.replace(new, rule=old.rule)
     if new.cluster == old.cluster and new.as_of_ms <= 1:
         # The age of the new data is unknown, but it is at least as recent as the old entry.
         return msgspec.structs.replace(new, as_of_ms=old.as_of_ms)
     return new
-
-
-def _is_shielded(old: RoutingRule | None, new: RoutingRule | None) -> bool:
-    """Return True if ``old`` is the form of ``new`` that a shielded tenant has received.
-
-    The tenants of one user share the files. That form is safe for all of them, and ``new`` is not.
-    """
-    if old is None or new is None or old.rollout is None:
-        return False
-    is_same = (old.revision, old.rollout) == (new.revision, new.rollout)
-    return is_same and not old.shares.get(old.rollout.version)
 
 
 def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedService:

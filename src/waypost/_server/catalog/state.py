@@ -231,12 +231,6 @@ class Catalog:
         """Return a service's routing rule, which may exist while the service has no instances."""
         return self.routing_rules.get(name)
 
-    stored_routing = routing
-
-    def shields(self, name: ServiceName) -> bool:  # noqa: ARG002
-        """Return False, because only a filtered catalog belongs to a tenant."""
-        return False
-
     def routed_services(self) -> list[ServiceName]:
         """Return the names of the services that have a routing rule."""
         return list(self.routing_rules)

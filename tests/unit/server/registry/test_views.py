@@ -92,7 +92,6 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.rows": lambda v: v.catalog.rows(SECRET),
     "catalog.routing": lambda v: v.catalog.routing(SECRET),
     "catalog.lanes": lambda v: v.catalog.lanes(SECRET),
-    "catalog.stored_routing": lambda v: v.catalog.stored_routing(SECRET),
     "catalog.may_have_changed": lambda v: v.catalog.may_have_changed(SECRET, 0),
     "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),
     "catalog.declared": lambda v: v.catalog.declared(RECORD),
@@ -134,7 +133,6 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
 """Members whose result omits hidden entries."""
 
 TESTED_SEPARATELY = {
-    "catalog.shields",
     "on_checks",
     "on_removal",
     "on_site_change",

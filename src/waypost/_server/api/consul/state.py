@@ -139,8 +139,7 @@ class ConsulState:
         """
         catalog = self.reads.catalog
         checks = catalog.shows_checks(service), catalog.shows_checks("")
-        access = *checks, catalog.shows_check_results(), catalog.shows("")
-        return service, namespace, *access, catalog.shields(service)
+        return service, namespace, *checks, catalog.shows_check_results(), catalog.shows("")
 
     def service_version(self, service: ServiceName) -> Version:
         """Return the version of the data in the responses about a service."""

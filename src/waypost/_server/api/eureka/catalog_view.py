@@ -214,27 +214,15 @@ class _Cache:
     def __init__(self, unfiltered: ReadView) -> None:
         self.responses = SharedResponses()
         self._unfiltered = unfiltered
-        self._shown: dict[
-            tuple[frozenset[str], bool, bool], dict[ServiceName, ApplicationView]
-        ] = {}
-        self._disputed: tuple[Revision, list[ServiceName]] = -1, []
+        self._shown: dict[tuple[frozenset[str], bool], dict[ServiceName, ApplicationView]] = {}
 
     def applications(
-        self, regions: frozenset[str], is_shielded: bool, is_short: bool
+        self, regions: frozenset[str], is_short: bool
     ) -> dict[ServiceName, ApplicationView]:
-        if (shown := self._shown.get((regions, is_shielded, is_short))) is None:
-            shown = self._shown[regions, is_shielded, is_short] = {}
+        if (shown := self._shown.get((regions, is_short))) is None:
+            shown = self._shown[regions, is_short] = {}
             self._unfiltered.across_sites(regions).on_removal(shown, shown.pop)
         return shown
-
-    def disputed(self) -> list[ServiceName]:
-        """Return the services that have a shielded tenant."""
-        catalog = self._unfiltered.catalog
-        if self._disputed[0] != catalog.rules_revision:
-            rules = ((name, catalog.routing(name)) for name in catalog.routed_services())
-            names = [name for name, rule in rules if rule and rule.shielded_tenant]
-            self._disputed = catalog.rules_revision, names
-        return self._disputed[1]
 
 
 class CatalogView:
@@ -274,9 +262,7 @@ class CatalogView:
 
         Health check details require a separate grant, but Eureka responses never contain them.
         """
-        catalog = self._reads.catalog
-        is_same = catalog.shows("") and not any(map(catalog.shields, self._cache.disputed()))
-        return self._whole if self._whole and is_same else self
+        return self._whole if self._whole and self._reads.catalog.shows("") else self
 
     def variant(self, regions: frozenset[str], namespace: Namespace) -> "CatalogView":
         """Return the view for a default namespace, with all instances of the given sites."""
@@ -434,9 +420,7 @@ class CatalogView:
     async def _service(self, service: ServiceName) -> ApplicationView | None:
         """Return a view that is at least as recent as this call, or None without instances."""
         catalog = self._reads.catalog
-        shown = self._cache.applications(
-            self._regions, catalog.shields(service), self._is_short(service)
-        )
+        shown = self._cache.applications(self._regions, self._is_short(service))
         revision, before = catalog.service_revision(service), shown.get(service)
         if revision is None:
             return None

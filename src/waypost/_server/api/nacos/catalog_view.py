@@ -39,7 +39,6 @@ from waypost._server.runtime.chunking import (
     in_slices,
     is_large,
 )
-from waypost._server.tenants import tenant_of
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, Revision, ServiceName
 
@@ -116,10 +115,6 @@ def _split_hosts(rule: RoutingRule, hosts: list[_EncodedHost]) -> Steps[list[_En
     return split
 
 
-def _rule_of(reads: ReadView, services: tuple[ServiceName, ...]) -> RoutingRule | None:
-    return next(filter(None, map(reads.catalog.routing, services)), None)
-
-
 class _Budget:
     """Limits the total memory of all cached host lists.
 
@@ -163,7 +158,6 @@ class HostList:
         name: NacosName,
         services: tuple[ServiceName, ...],
         budget: _Budget,
-        is_shielded: bool,
     ) -> None:
         self._wall_ms = wall_ms
         self.name = name
@@ -171,7 +165,6 @@ class HostList:
         self.reads = reads
         self._includes = name.includes
         self._budget = budget
-        self._is_shielded = is_shielded
         self._stamp_ms = 0
         self._push_id = next(push_ids)
         self._preparing = asyncio.Lock()
@@ -332,9 +325,7 @@ class HostList:
         catalog, known, by_row = self.reads.catalog, self._by_row, dict[Row, _EncodedHost | None]()
         began, revision = catalog.revision, self.reads.revision
         revisions = [catalog.service_revision(each) for each in self.services]
-        rule = _rule_of(self.reads, self.services)
-        if rule is not None and self._is_shielded:
-            rule = rule.shielded()
+        rule = next(filter(None, map(catalog.routing, self.services)), None)
         for batch in batches(self._rows()):
             by_row |= {row: known.get(row) or self._encode(unpack(row)) for row in batch}
             yield
@@ -342,9 +333,6 @@ class HostList:
         split = hosts if rule is None else (yield from _split_hosts(rule, hosts))
         if self._catalog_revision > began:
             return  # The service has shrunk meanwhile, and a reader has encoded it.
-        if rule != self._rule:
-            # A client that was shielded meanwhile would ignore a payload with an old timestamp.
-            self._payloads.clear()
         self._catalog_revision, self.revision = began, revision
         self._revisions, self._by_row, self._rule = revisions, by_row, rule
         if hosts != self._hosts or split != self._split:
@@ -411,9 +399,8 @@ class _HostsAcrossSites(HostList):
         name: NacosName,
         services: tuple[ServiceName, ...],
         budget: _Budget,
-        is_shielded: bool,
     ) -> None:
-        super().__init__(reads, wall_ms, name, services, budget, is_shielded)
+        super().__init__(reads, wall_ms, name, services, budget)
         self._without_site = _split(reads, name)[0]
 
     def _rows(self) -> list[Row]:
@@ -455,31 +442,17 @@ class CatalogView:
 
         Raise ``Denied`` if the principal is not allowed to resolve the service.
         """
-        services = _visible(principal, name)
+        services, kind = _visible(principal, name), HostList
         if self._across is not self._reads:
-            bare, site = _split(self._reads, name)
+            kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
             services += tuple(each + AT_SITE + site for each in _visible(principal, bare) if site)
         if principal is not None and not services:
             raise denied(principal.identity, f"resolve {name.plain or name.hashed!r}")
-        return self.current_list(name, services, principal)
-
-    def current_list(
-        self, name: NacosName, services: tuple[ServiceName, ...], principal: Principal | None
-    ) -> HostList:
-        """Return the list for a principal that may resolve the services.
-
-        The result is another list while the principal's tenant is shielded.
-        """
-        rule = _rule_of(self._across, services)
-        is_shielded = bool(
-            rule and principal and rule.shielded_tenant == tenant_of(principal.identity.name)
-        )
-        key = name, services, is_shielded
+        key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:
-            kind = HostList if self._across is self._reads else _HostsAcrossSites
             hosts = self._in_use[key] = kind(
-                self._across, self._wall_ms, name, services, self._budget, is_shielded
+                self._across, self._wall_ms, name, services, self._budget
             )
         return hosts
 

@@ -503,8 +503,7 @@ class ConnectedClient(GrpcConnection):
         if request.subscribe:
             hosts.require_complete()
             self._node.admit("watch")
-            view = self._clients.view
-            client.subscribe(key, ServiceSubscription(client, principal, view, hosts, clusters))
+            client.subscribe(key, ServiceSubscription(client, principal, hosts, clusters))
         else:
             client.unsubscribe(key)
         return success(type(request), serviceInfo=info)

@@ -8,11 +8,10 @@ drain waits for the acknowledgements.
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
-from functools import partial
 from typing import Final
 
 from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
-from waypost._server.api.nacos.catalog_view import CatalogView, HostList, push_ids
+from waypost._server.api.nacos.catalog_view import HostList, push_ids
 from waypost._server.api.nacos.configs import key_of
 from waypost._server.api.nacos.grpc_connection import GrpcConnection
 from waypost._server.api.nacos.payloads import ConfigId, payload_of
@@ -103,17 +102,11 @@ class ServiceSubscription(PushSubscription):
     is_slow = False
 
     def __init__(
-        self,
-        client: "Subscriber",
-        principal: Principal | None,
-        view: CatalogView,
-        hosts: HostList,
-        clusters: str,
+        self, client: "Subscriber", principal: Principal | None, hosts: HostList, clusters: str
     ) -> None:
         super().__init__(client, principal, 3 * len(f"{hosts.name.grouped}{clusters}".encode()))
         self._reads = hosts.reads
         self._hosts = hosts
-        self._current_list = partial(view.current_list, hosts.name, hosts.services, principal)
         self._clusters = clusters
         self._revision = self._reads.revision
 
@@ -134,7 +127,6 @@ class ServiceSubscription(PushSubscription):
 
     async def prepare(self) -> None:
         if self.is_due:
-            self._hosts = self._current_list()
             await self._hosts.prepare()
 
     def next_push(self) -> tuple[str, bytes]:

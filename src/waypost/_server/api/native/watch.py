@@ -190,13 +190,10 @@ class NativeWatch:
     def _send_rules(
         self, names: Iterator[ServiceName], rerouted: Collection[ServiceName] = ()
     ) -> bool:
-        """Send one frame with the rules of the next services. Return True if more may remain.
-
-        Site links and syncs copy these rules for all tenants, so the rules are never shielded.
-        """
+        """Send one frame with the rules of the next services. Return True if more may remain."""
         catalog = self.reads.catalog
         some = list(islice(names, RULES_PER_FRAME))
-        rules = {name: catalog.stored_routing(name) for name in some if catalog.shows(name)}
+        rules = {name: catalog.routing(name) for name in some if catalog.shows(name)}
         sent = {
             name: _for_consumers(rule) for name, rule in rules.items() if rule or name in rerouted
         }

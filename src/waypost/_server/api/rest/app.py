@@ -75,7 +75,7 @@ class RestApi(HttpApi[Operation]):
 
         The copy can safely share the response cache. Each cache entry covers a single service and
         contains no health check data, so the entry is identical for all clients that may access the
-        service. A shielded tenant bypasses the cache.
+        service.
         """
         seen = copy.copy(self)
         seen.reads = reads
@@ -131,10 +131,10 @@ class RestApi(HttpApi[Operation]):
         return BufferedResponse(200, service.headers, body)
 
     def _encoded_service(self, service: str) -> _EncodedService | None:
-        """Return the usable instances of a service as JSON, or None if they are not cached."""
+        """Return the usable instances of a service as JSON, or None if it is unknown or large."""
         catalog = self.reads.catalog
         revision = catalog.service_revision(service)
-        if revision is None or catalog.shields(service):
+        if revision is None:
             return None
         cached = self._encoded.get(service)
         if cached is None or cached.revision != revision:

@@ -265,13 +265,7 @@ class ResourceCache:
         self,
         catalog: Callable[[], CatalogReader],
         missing_sites: Callable[[ServiceName], Collection[str]] = lambda _: (),
-        *,
-        is_shielded: bool = False,
     ) -> None:
-        self._shielded = (
-            None if is_shielded else ResourceCache(catalog, missing_sites, is_shielded=True)
-        )
-        """The resources for shielded tenants, or None if this cache contains them."""
         self._missing_sites = missing_sites
         self._catalog = catalog
         self._cache: dict[ServiceName, dict[tuple[Kind, str, str], Resource]] = {}
@@ -291,8 +285,6 @@ class ResourceCache:
         ``is_outdated`` returns True.
         """
         service = service_of(name := full_resource(requested, namespace))
-        if shielded := self.shielded(service):
-            await shielded.prepare(kind, requested, namespace)
         key = kind, requested, _spelling_of(kind, requested, namespace)
         if not self._is_known(service) or key in self._cache.get(service, ()):
             return
@@ -305,27 +297,16 @@ class ResourceCache:
                 is_needed = not before or self.is_outdated(kind, name)
                 if self._prepared.get(source) is before and is_needed:
                     revision = catalog.service_revision(source)
-                    steps = assignments_of(catalog.records(source), self._rule(source))
+                    steps = assignments_of(catalog.records(source), catalog.routing(source))
                     self._prepared[source] = revision, await in_slices(steps)
         self.find(kind, requested, namespace)
 
     def is_outdated(self, kind: Kind, name: str) -> bool:
         """Return True if a large service has changed since this resource was prepared."""
-        if (shielded := self.shielded(service_of(name))) and shielded.is_outdated(kind, name):
-            return True
         prepared = self._prepared.get(source := self._source_of(name))
         if prepared is None or not _uses_instances(kind, name):
             return False
         return prepared[0] != self._catalog().service_revision(source)
-
-    def shielded(self, service: ServiceName) -> "ResourceCache | None":
-        """Return the cache for a service's shielded tenant, or None if there is no such tenant."""
-        rule = self._catalog().routing(service)
-        return self._shielded if rule is not None and rule.shielded_tenant else None
-
-    def _rule(self, service: ServiceName) -> RoutingRule | None:
-        rule = self._catalog().routing(service)
-        return rule if self._shielded or rule is None else rule.shielded()
 
     def _is_known(self, service: ServiceName) -> bool:
         catalog = self._catalog()
@@ -384,7 +365,7 @@ class ResourceCache:
         if service not in self._current:
             records = (catalog.service(service) or {}).values()
             self._warn_unreachable(service, [record.instance.host for record in records])
-            self._current[service] = at_once(assignments_of(records, self._rule(service)))
+            self._current[service] = at_once(assignments_of(records, catalog.routing(service)))
         return self._current[service]
 
     def further_clusters(self, service: ServiceName) -> list[str]:
@@ -412,9 +393,7 @@ class ResourceCache:
         """Return the resource names of all services, for wildcard subscriptions."""
         return _names_in(self._catalog())
 
-    def forget(self, services: Collection[ServiceName]) -> None:
-        if self._shielded:
-            self._shielded.forget(services)
+    def forget(self, services: Iterable[ServiceName]) -> None:
         for service in services:
             self._cache.pop(service, None)
             self._current.pop(service, None)
@@ -423,8 +402,6 @@ class ResourceCache:
 
     def forget_all(self) -> None:
         """Clear the cache."""
-        if self._shielded:
-            self._shielded.forget_all()
         self._cache.clear()
         self._current.clear()
         self._prepared.clear()
@@ -465,9 +442,7 @@ class FilteredResources:
         service = service_of(full_resource(name, namespace))
         if service and not self._catalog().shows(service):
             return encode_resource(kind, name, _spelling_of(kind, name, namespace))
-        is_shielded = self._catalog().shields(service)
-        cache = (is_shielded and self._whole.shielded(service)) or self._whole
-        return cache.find(kind, name, namespace)
+        return self._whole.find(kind, name, namespace)
 
     def further_clusters(self, service: ServiceName) -> list[str]:
         """Return the names of Envoy's clusters for a service, except for the plain name."""

@@ -201,7 +201,7 @@ class Diagnostics:
         splits = {
             each.service: split_of(each.service, rule)
             async for each in cooperatively(listed)
-            if (rule := catalog.stored_routing(each.service))
+            if (rule := catalog.routing(each.service))
         }
         without_reports = sum(each.traffic is None for each in services)
         is_reported = without_reports < len(services)

@@ -28,13 +28,13 @@ class RoutingOperations:
 
     def get(self, service: str) -> RoutingRule | None:
         """Return a service's rule as this node knows it, or raise ``Denied``."""
-        return self._registry.visible().catalog.stored_routing(service)
+        return self._registry.visible().catalog.routing(service)
 
     def followed(self, name: str) -> RoutingRule | None:
         """Return the rule for a name from ``validate_service``, which may select a site."""
         across = self._registry.visible().across_sites()
         if across.site_names and across.locate(name).service != name:
-            return across.catalog.stored_routing(name)
+            return across.catalog.routing(name)
         return self.get(name)
 
     async def listed(self, service: str = "") -> SplitList:
@@ -54,7 +54,7 @@ class RoutingOperations:
         return [
             (name, rule)
             async for name in cooperatively(names)
-            if (service or catalog.shows(name)) and (rule := catalog.stored_routing(name))
+            if (service or catalog.shows(name)) and (rule := catalog.routing(name))
         ]
 
     async def set_split(self, service: str, shares: Mapping[str, float]) -> Revision:

@@ -49,11 +49,6 @@ class MergedCatalog:
         """Return the rule of the site that serves a name's calls."""
         return self._lookups.find(name).rule
 
-    stored_routing = routing
-
-    def shields(self, name: ServiceName) -> bool:  # noqa: ARG002
-        return False
-
     def service_names(self) -> list[ServiceName]:
         elsewhere = (site.catalog.service_names() for site in self._lookups.sites.values())
         return sorted({*self._here().service_names(), *chain(*elsewhere)})

@@ -14,7 +14,6 @@ from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.registry.restores import Restore
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
@@ -24,10 +23,7 @@ from waypost.model import Query, Record, Revision, ServiceName, Source
 
 
 def view_for(whole: ReadView, principal: Principal | None) -> ReadView:
-    """Return a view restricted to a principal's grants, or ``whole`` if no grants apply.
-
-    An admin may see everything, but needs its own view too, because it can be shielded.
-    """
+    """Return a view restricted to a principal's grants, or ``whole`` if no grants apply."""
     if principal is None or not principal.is_limited:
         return whole
     return FilteredView(whole, principal)
@@ -55,7 +51,7 @@ class FilteredView(ReadView):
 
     def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
         self.catalog.require(service)
-        return self._selector(service).select(service, query)
+        return self._whole.select(service, query)
 
     def summary(self, service: ServiceName) -> ServiceSummary:
         self.catalog.require(service)
@@ -63,16 +59,15 @@ class FilteredView(ReadView):
 
     async def select_rows(self, service: ServiceName, query: Query) -> list[Row]:
         self.catalog.require(service)
-        return await self._selector(service).select_rows(service, query)
+        return await self._whole.select_rows(service, query)
 
     async def summarize(self, service: ServiceName) -> ServiceSummary:
         self.catalog.require(service)
         return await self._whole.summarize(service)
 
     def resolve_encoded(self, request: Resolve) -> bytes | None:
-        catalog = self.catalog
-        catalog.require(request.service)
-        return None if catalog.shields(request.service) else self._whole.resolve_encoded(request)
+        self.catalog.require(request.service)
+        return self._whole.resolve_encoded(request)
 
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
@@ -131,10 +126,6 @@ class FilteredView(ReadView):
         self, table: Collection[ServiceName], forget: Callable[[ServiceName], object]
     ) -> None:
         self._whole.on_removal(table, lambda name: self._shows(name) and forget(name))
-
-    def _selector(self, service: ServiceName) -> ReadView | ResponseCache:
-        """Return the source of lookups. The node's cache follows the stored rule."""
-        return ResponseCache(self.catalog) if self.catalog.shields(service) else self._whole
 
     def _shows(self, name: ServiceName) -> bool:
         return self.catalog.shows(name)

@@ -2,8 +2,7 @@
 
 Reading a hidden service or key by name raises ``Denied``, and lists omit hidden entries. A check
 that the identity may not change shows its status but not its target or output, which may contain
-passwords. A tenant whose reports have paused a rollout is *shielded*: it sees the split of a
-rollback.
+passwords.
 
 These classes inherit nothing from the catalog, so they expose only the members written here.
 Revisions are those of the whole catalog. They show that something changed, but not which entry.
@@ -35,7 +34,6 @@ from waypost._server.registry.reads.catalog_reader import (
     ServiceCounts,
 )
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.tenants import tenant_of
 from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revision, ServiceName
 
 
@@ -49,7 +47,6 @@ class FilteredCatalog:
     def __init__(self, view: ReadView, identity: Identity) -> None:
         self._view = view
         self.identity = identity
-        self._tenant = tenant_of(identity.name)
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
         self._last_shown: ServiceName | None = None
@@ -137,23 +134,8 @@ class FilteredCatalog:
         return self._whole.service(name)
 
     def routing(self, name: ServiceName) -> RoutingRule | None:
-        """Return the rule that the identity's consumers follow."""
-        rule = self.stored_routing(name)
-        return rule.shielded() if rule and rule.shielded_tenant == self._tenant else rule
-
-    def stored_routing(self, name: ServiceName) -> RoutingRule | None:
-        """Return the rule for operators and for copies, which is the same for all identities."""
         self.require(name)
         return self._whole.routing(name)
-
-    def shields(self, name: ServiceName) -> bool:
-        """Return True if ``routing`` differs from ``stored_routing``.
-
-        A cache that several tenants share must keep such responses apart. The result changes only
-        together with the service's revision.
-        """
-        rule = self._view.catalog.routing(name)
-        return rule is not None and rule.shielded_tenant == self._tenant
 
     def routed_services(self) -> list[ServiceName]:
         return list(filter(self.shows, self._whole.routed_services()))

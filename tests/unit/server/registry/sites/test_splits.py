@@ -15,7 +15,6 @@ from tests.support.secured import administer, allow, connection_string_for
 from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
 from tests.unit.server.api.consul.blocking import index_of
-from tests.unit.server.api.test_shield import SHARES, deploy, pause
 from tests.unit.server.registry.sites.test_apis import hosts
 from waypost._protocol.commands import Attach, Register, SetRouting, Suspect
 from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
@@ -219,18 +218,6 @@ async def test_copy_outlives_the_token_of_its_link(network: SiteNetwork) -> None
     across = a.registry.unfiltered.across_sites().catalog
     assert ids(across.records("orders")) == ["1"]
     assert across.routing("orders") is not None
-
-
-async def test_link_of_a_shielded_tenant_copies_the_stored_split(network: SiteNetwork) -> None:
-    b = await network.site("b", secured=True)
-    await deploy(b)
-    await pause(b, "checkout")
-
-    a = await network.site("a", b=connection_string_for(b, await allow(b, "checkout")))
-
-    copied = a.registry.unfiltered.across_sites().catalog.routing("web")
-    assert copied is not None
-    assert (copied.shares, copied.rollout) == (SHARES, None)
 
 
 @pytest.mark.parametrize(("shares", "expected"), [({"new": 0.0}, "1"), ({}, "12")])
