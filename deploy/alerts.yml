@@ -90,11 +90,6 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "Consumers or providers report that the calls to {{ $labels.service }} fail.", runbook: "docs/how-to/runbook.md#waypostcallsfailing"}
-      - alert: WaypostCallsDisputed
-        expr: max by (job) (waypost_problems{kind="CallsDisputed"}) > 0
-        for: 30s
-        labels: {severity: warning}
-        annotations: {summary: "The calls of one identity fail, but others succeed or the service is unknown.", runbook: "docs/how-to/runbook.md#waypostcallsdisputed"}
       # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
       - alert: WaypostRolloutRolledBack
         # The alert ends after 15 minutes, unless the failed version still has a share.

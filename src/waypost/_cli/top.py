@@ -25,7 +25,6 @@ from waypost._protocol.diagnostics import (
     ServiceHealth,
     ServiceTraffic,
     TrafficFigures,
-    TrafficSummary,
 )
 from waypost._protocol.preference import is_intended
 from waypost._protocol.routing import RoutingRule, Split, SplitList
@@ -163,8 +162,6 @@ def _traffic_screen(
         notes.append(styled("This node runs with --no-traffic, so it has no figures.", "yellow"))
     elif now is None:
         notes.append(styled(_UNMEASURED, "yellow"))
-    elif now.is_disputed:
-        notes.append(styled("The reports disagree. Compare the rows below.", "yellow"))
     if traffic.is_partial:
         notes.append(styled("Some data is missing, because it exceeds the limits.", "yellow"))
     if now is None:
@@ -180,7 +177,7 @@ def _traffic_screen(
         if each.current
     ]
     consumers = [
-        (each.consumer + (" (capped)" if each.is_capped else ""), *_details(each.current))
+        (each.consumer, *_details(each.current))
         for each in sorted(traffic.consumers or (), key=lambda each: _rank(each.current))
     ]
     instances = [
@@ -240,11 +237,10 @@ def _details(figures: TrafficFigures) -> list[str | Text]:
 def _cells(figures: TrafficFigures | None, *, with_cause: bool = False) -> list[str | Text]:
     if figures is None:
         return ["-"] * len(_FIGURES)
-    is_disputed = isinstance(figures, TrafficSummary) and figures.is_disputed
-    errors = f"{figures.error_rate:.1%}" + (" (disputed)" if is_disputed else "")
+    errors = f"{figures.error_rate:.1%}"
     if with_cause and figures.main_error:
         errors += f" {figures.main_error}"
-    color = "red" if figures.error_rate >= ERROR_RATE_HIGH else "yellow" if is_disputed else ""
+    color = "red" if figures.error_rate >= ERROR_RATE_HIGH else ""
     p99: str | Text = "-" if figures.p99_ms is None else f"{_number(figures.p99_ms)} ms"
     if figures.has_hangs:
         p99 = styled(f"{p99} ({figures.overdue:,} overdue)", "yellow")

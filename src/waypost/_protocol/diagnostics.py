@@ -153,19 +153,13 @@ class TrafficSummary(TrafficFigures, frozen=True, gc=False):
 
     sparkline: list[float | None]
     """The rate in steps of 10 seconds during the last 5 minutes, with None for no reports."""
-    is_disputed: bool
-    """Whether one identity reports very different errors or latencies than the others.
-
-    It is also true if the providers fail, but the consumers' successes hide that in the totals.
-    """
     is_partial: bool
     """Whether the node or a source has dropped some data to stay within its limits."""
 
     @property
     def has_bad_calls(self) -> bool:
-        """Whether calls often fail, or hang, or the figures are disputed."""
-        # The cap on a disputed report may hide real errors.
-        return self.error_rate >= ERROR_RATE_HIGH or self.has_hangs or self.is_disputed
+        """Whether calls often fail, or hang."""
+        return self.error_rate >= ERROR_RATE_HIGH or self.has_hangs
 
 
 class TrafficSeries(msgspec.Struct, frozen=True, gc=False):
@@ -205,12 +199,10 @@ class InstanceTraffic(msgspec.Struct, frozen=True):
 
 
 class ConsumerTraffic(msgspec.Struct, frozen=True):
-    """The current traffic from one consumer, exactly as the consumer has reported it."""
+    """The current traffic from one consumer."""
 
     consumer: str
     current: TrafficFigures
-    is_capped: bool
-    """Whether the other identities contradict this one, so that it barely counts in the totals."""
 
 
 class ServiceTraffic(msgspec.Struct, frozen=True):
@@ -335,7 +327,7 @@ class Overview(msgspec.Struct, frozen=True):
     splits: dict[str, Split] = {}
     """The split of each listed service that has one."""
     with_bad_calls: int | None = None
-    """The number of matching services that fail 1% of their attempts, hang or are disputed.
+    """The number of matching services that fail 1% of their attempts, or hang.
 
     The value is None if no matching service has reports.
     """

@@ -27,7 +27,6 @@ KINDS: Final = (
     "ServiceDown",
     "ServiceDegraded",
     "CallsFailing",
-    "CallsDisputed",
     "RolloutRolledBack",
     "RolloutPaused",
     "RolloutStuck",

@@ -119,7 +119,7 @@ def test_rollout_is_operated_and_its_traffic_is_shown() -> None:
     asyncio.run(run())
 
 
-def test_hanging_or_disputed_service_does_not_look_healthy(
+def test_hanging_service_does_not_look_healthy(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     url = f"http://{waypost_registry.http_address}/"
@@ -140,9 +140,8 @@ def test_hanging_or_disputed_service_does_not_look_healthy(
         for fault, tone, text in (
             ({"overdue": 1}, "warn", "1 overdue"),
             ({"overdue": 7, "requests": 0, "p50_ms": None, "p99_ms": None}, "bad", "7 overdue"),
-            ({"is_disputed": True}, "warn", "disputed"),
         ):
-            figures |= fine | {"overdue": 0, "is_disputed": False, "sparkline": []} | fault
+            figures |= fine | {"overdue": 0, "sparkline": []} | fault
             page.goto(f"{url}#/overview")
             expect(page.locator(".services .dot")).to_have_class(f"dot {tone}")
             page.goto(f"{url}#/dependencies")

@@ -341,18 +341,6 @@ def fail_all_calls(lab: Lab) -> Iterator[NodeProcess]:
     is_repaired.set()
 
 
-@causes("CallsDisputed", "warning")
-def fail_calls_of_one_identity(lab: Lab) -> Iterator[NodeProcess]:
-    node, is_repaired = lab.secured(), threading.Event()
-    lab.register(node, "orders")
-    *others, web = (lab.run(node, "allow", name, "--resolve", "*")[1] for name in ("a", "b", "web"))
-    for other in others:
-        lab.keep_calling(other.strip(), "orders", lambda: False)
-    lab.keep_calling(web.strip(), "orders", lambda: not is_repaired.is_set())
-    yield node
-    is_repaired.set()
-
-
 def start_rollout(lab: Lab, **plan: object) -> NodeProcess:
     """Start a rollout whose new version has no instance."""
     node = lab.single()

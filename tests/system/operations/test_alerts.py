@@ -131,7 +131,6 @@ def test_each_kind_of_problem_has_an_alert_a_runbook_entry_and_a_test() -> None:
 def test_harm_to_consumers_raises_an_alert_within_a_minute(tmp_path: Path) -> None:
     signals = {
         "CallsFailing": 'waypost_traffic_calls_failing{job="waypost",service="orders"}',
-        "CallsDisputed": 'waypost_problems{job="waypost",kind="CallsDisputed"}',
         "LoginFailing": 'waypost_problems{job="waypost",kind="LoginFailing"}',
         "AgentDown": 'waypost_agents{job="waypost",state="silent"}',
     }

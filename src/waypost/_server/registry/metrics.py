@@ -208,12 +208,6 @@ GROUPS: Final = {
             ("service",),
         ),
         Definition(
-            "waypost_traffic_disputed",
-            "gauge",
-            "Services whose reports contradict each other, as reported to any node.",
-            ("service",),
-        ),
-        Definition(
             "waypost_traffic_unlisted",
             "gauge",
             "Versions of services omitted from the traffic metrics.",

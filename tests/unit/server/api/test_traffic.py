@@ -341,13 +341,13 @@ async def test_failing_calls_are_shown_only_to_principals_that_may_resolve_the_s
         health = harness.traffic.call_health
         await wait_until(lambda: health.failing, "the service is failing")
 
-        assert (health.failing, health.disputed) == ({"orders": "shop"}, {"typo": "shop"})
+        assert health.failing == {"orders": "shop"}
         for name, is_shown in {"ann": True, "web": True, "other": False}.items():
             status = await harness.get("status", 200, token_for(name))
             headers = {"authorization": f"Bearer {token_for(name)}"}
             metrics = (await harness.server.request("/metrics", headers=headers)).text
             problems = str(status["problems"])
-            assert ("calls to orders" in problems, "typo" in problems) == (is_shown, is_shown)
+            assert ("calls to orders" in problems) == is_shown
             assert ("shop" in problems) == (name == "ann")
             assert ('calls_failing{service="orders"} 1' in metrics) == is_shown
             assert "typo" not in metrics

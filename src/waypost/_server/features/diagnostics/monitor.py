@@ -177,29 +177,20 @@ class Monitor:
                 self._evicted_from.add(record.instance.service)
 
     def _check_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
-        def describe(found: dict[ServiceName, str]) -> str:
-            names: list[str] = []
-            for service in filter(shows, found):
-                notes = [f"from {found[service] or ANYONE}"] if with_private else []
-                # Only the first names are printed, and a summary takes time.
-                if len(names) < NAMES_MAX and (now := self._traffic.store.summary(service)):
-                    notes += [f"mostly {now.main_error}"] if now.main_error else []
-                    notes.append(f"sources: {sources_text(now.sources, now.unaccounted)}")
-                names.append(f"{service} ({'; '.join(notes)})" if notes else service)
-            return listed(names)
-
-        if failing := describe(self._traffic.call_health.failing):
+        failing, names = self._traffic.call_health.failing, list[str]()
+        for service in filter(shows, failing):
+            notes = [f"from {failing[service] or ANYONE}"] if with_private else []
+            # Only the first names are printed, and a summary takes time.
+            if len(names) < NAMES_MAX and (now := self._traffic.store.summary(service)):
+                notes += [f"mostly {now.main_error}"] if now.main_error else []
+                notes.append(f"sources: {sources_text(now.sources, now.unaccounted)}")
+            names.append(f"{service} ({'; '.join(notes)})" if notes else service)
+        if names:
             message = (
-                f"The calls to {failing} fail. Run 'waypost top NAME' and "
+                f"The calls to {listed(names)} fail. Run 'waypost top NAME' and "
                 "'waypost history NAME' to see why."
             )
             yield NodeProblem("CallsFailing", "error", message)
-        if disputed := describe(self._traffic.call_health.disputed):
-            message = (
-                f"The calls to {disputed} fail, but either the service is unknown or the calls of "
-                "other identities succeed. Check the name, and run 'waypost top NAME'."
-            )
-            yield NodeProblem("CallsDisputed", "warning", message)
 
     def _begin_survey(self) -> None:
         if self._survey_at_ns is not None and self._node.clock() >= self._survey_at_ns:

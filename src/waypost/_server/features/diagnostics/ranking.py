@@ -10,7 +10,7 @@ ERROR_RATE_SEVERE: Final = 0.05
 
 
 def has_bad_calls(service: ServiceHealth) -> bool:
-    """Return True if the calls to a service often fail, or hang, or if its figures are disputed."""
+    """Return True if the calls to a service often fail, or hang."""
     return service.traffic is not None and service.traffic.has_bad_calls
 
 

@@ -1,14 +1,11 @@
 """Finds the services whose calls fail, from the calls that consumers and providers report.
 
-The unit is the call and not the attempt, so a retry that succeeds is no failure. Each identity
-votes, whatever its volume. A service is *failing* if the calls of any identity fail.
+The unit is the call and not the attempt, so a retry that succeeds is no failure. Each identity is
+judged alone, so that the successes of one never hide the failures of another. A service is
+*failing* if the calls of any identity fail. It must have existed, because any client can invent a
+name. ``diagnostics/missing.py`` warns about the other names.
 
-The service is only *disputed* if all those identities belong to one tenant, and the registry has a
-reason to doubt that tenant: the calls of two other tenants succeed, or the service is unknown. As
-in ``majority``, one tenant against another is no majority. Either of them may lie, and a false
-alert does less harm than a hidden outage.
-
-A vote rests on the identity's latest calls, however old they are, and lasts until its next report
+An identity's state rests on its latest calls, however old they are, and lasts until its next report
 is overdue. A quiet service is therefore judged like a busy one, only later.
 
 A provider sees attempts, and cannot know whether a retry has succeeded. Its errors therefore count
@@ -29,7 +26,7 @@ from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.model import ServiceName, is_lane
 
 FAILED_MIN: Final = 5
-"""The number of failed calls that an identity needs to vote against a service. Fewer are noise."""
+"""The number of failed calls of one identity that makes a service failing. Fewer are noise."""
 FAILED_SHARE: Final = 0.25
 """The share of an identity's calls that must fail.
 
@@ -39,18 +36,16 @@ _LATEST_S: Final = 2 * REPORT_S
 """The period whose calls always count. It covers two reports of each of an identity's processes."""
 _PERIODS_MAX: Final = 8
 """The number of periods that are retained, which suffices if each has a single call."""
-VOTE_MIN_S: Final = 20.0
-"""How long a vote lasts at least, which is more than the longest interval between reports."""
-VOTE_MAX_S: Final = 120.0
-"""How long a vote lasts at most, so that a consumer that has stopped is soon ignored."""
+VALID_MIN_S: Final = 20.0
+"""How long a state lasts at least, which is more than the longest interval between reports."""
+VALID_MAX_S: Final = 120.0
+"""How long a state lasts at most, so that a consumer that has stopped is soon ignored."""
 FORGET_S: Final = 600.0
 """How long the calls of an idle identity are retained, so that rare failures can add up."""
-_DEFENDERS_MIN: Final = 2
-"""The number of tenants that outvote another, so that no single one can hide an outage."""
 PROVIDERS: Final = "its providers"
 """The name that takes the place of an identity if only the providers report the failures."""
 LISTED_MAX: Final = 500
-"""The maximum number of failing services, and of disputed ones. Each is a series of a metric."""
+"""The maximum number of failing services. Each is a series of a metric."""
 
 
 class _Period(NamedTuple):
@@ -61,19 +56,19 @@ class _Period(NamedTuple):
 
 class _Finding(NamedTuple):
     rank: int
-    """The tenant's number of votes. One that reports many names must not displace the others."""
+    """The tenant's number of rows. One that reports many names must not displace the others."""
     service: ServiceName
     identity: str
 
 
-class _Vote:
+class _Caller:
     """The latest calls of one identity to one service."""
 
-    __slots__ = ("has_answers", "is_failing", "periods", "unrouted_s", "until_s")
+    __slots__ = ("is_failing", "periods", "unrouted_s", "until_s")
 
     def __init__(self) -> None:
         self.periods: list[_Period] = []
-        self.is_failing = self.has_answers = False
+        self.is_failing = False
         self.until_s = 0.0
         self.unrouted_s = -inf
         """The time of the latest call that found no instance."""
@@ -88,46 +83,42 @@ class _Vote:
         self.unrouted_s = now_s if counts.no_instance else self.unrouted_s
         del periods[:-_PERIODS_MAX]
         gap_s = max((b.began_s - a.began_s for a, b in pairwise(periods)), default=0)
-        self.until_s = now_s + min(max(VOTE_MIN_S, 2 * gap_s), VOTE_MAX_S)
+        self.until_s = now_s + min(max(VALID_MIN_S, 2 * gap_s), VALID_MAX_S)
         self._decide(now_s)
 
     def _decide(self, now_s: float) -> None:
         answered = failed = 0
-        self.has_answers = False
         for period in reversed(self.periods):
-            if now_s - period.began_s < _LATEST_S:
-                self.has_answers |= period.answered > 0
-            elif not failed or answered + failed >= FAILED_MIN / FAILED_SHARE:
+            is_enough = not failed or answered + failed >= FAILED_MIN / FAILED_SHARE
+            if is_enough and now_s - period.began_s >= _LATEST_S:
                 break
             answered, failed = answered + period.answered, failed + period.failed
         self.is_failing = failed >= max(FAILED_MIN, FAILED_SHARE * (answered + failed))
 
 
 class CallHealth:
-    """The votes of all identities. Times are in seconds, on a clock that never jumps."""
+    """The latest calls of all identities. Times are in seconds, on a clock that never jumps."""
 
     def __init__(self) -> None:
         self.failing: dict[ServiceName, str] = {}
         """The failing services as of the latest ``judge``, each with an identity that says so."""
-        self.disputed: dict[ServiceName, str] = {}
-        """The disputed services, in the same form."""
         self.unrouted: list[tuple[ServiceName, str]] = []
         """The services in which recent calls found no instance, each with the calling identity."""
-        self._votes: dict[ServiceName, dict[str, _Vote]] = {}
+        self._callers: dict[ServiceName, dict[str, _Caller]] = {}
         self._known: set[ServiceName] = set()
-        """The services that have existed at some time since their first vote."""
+        """The services that have existed at some time since their first reported call."""
         self._limit = SharedLimit(ROWS_MAX)
 
     def add(self, identity: str, service: ServiceName, counts: CallCounts, now_s: float) -> None:
         """Add the calls of a validated report. The calls to a lane do not count."""
         if is_lane(service):
             return
-        vote = self._votes.get(service, {}).get(identity)
-        if vote is None:
+        caller = self._callers.get(service, {}).get(identity)
+        if caller is None:
             if not self._limit.take(identity):
                 return
-            vote = self._votes.setdefault(service, {})[identity] = _Vote()
-        vote.add(counts, now_s)
+            caller = self._callers.setdefault(service, {})[identity] = _Caller()
+        caller.add(counts, now_s)
 
     def judge(
         self,
@@ -135,45 +126,34 @@ class CallHealth:
         exists: Callable[[ServiceName], bool],
         unreported: Mapping[ServiceName, Unreported] = {},
     ) -> Steps[None]:
-        """Update ``failing`` and ``disputed``, and forget the identities that no longer call."""
-        failing, disputed = list[_Finding](), list[_Finding]()
+        """Update ``failing`` and ``unrouted``, and forget the identities that no longer call."""
+        failing = list[_Finding]()
         unrouted = list[tuple[ServiceName, str]]()
-        for service, votes in list(self._votes.items()):
+        for service, callers in list(self._callers.items()):
             if service not in self._known and exists(service):
                 self._known.add(service)
-            accusers, defenders = dict[str, str](), set[str]()
-            for identity, vote in list(votes.items()):
-                tenant = tenant_of(identity)
-                if now_s - vote.unrouted_s < CALLED_S:
+            findings = list[_Finding]()
+            for identity, caller in list(callers.items()):
+                if now_s - caller.unrouted_s < CALLED_S:
                     unrouted.append((service, identity))
-                if now_s - vote.periods[-1].began_s > FORGET_S:
-                    del votes[identity]
+                if now_s - caller.periods[-1].began_s > FORGET_S:
+                    del callers[identity]
                     self._limit.add(identity, -1)
-                elif now_s < vote.until_s and vote.is_failing:
-                    accusers.setdefault(tenant, identity)
-                # Any tenant can also connect without a token, which must not give it a second vote.
-                elif now_s < vote.until_s and vote.has_answers and identity:
-                    defenders.add(tenant)
+                elif now_s < caller.until_s and caller.is_failing:
+                    rank = self._limit.held_by_tenant(tenant_of(identity))
+                    findings.append(_Finding(rank, service, identity))
                 yield
-            if accusers:
-                is_outvoted = len(defenders - accusers.keys()) >= _DEFENDERS_MIN
-                is_doubted = len(accusers) == 1 and (is_outvoted or service not in self._known)
-                tenant = min(accusers, key=self._limit.held_by_tenant)
-                finding = _Finding(self._limit.held_by_tenant(tenant), service, accusers[tenant])
-                (disputed if is_doubted else failing).append(finding)
-            elif not votes:
-                del self._votes[service]
+            if findings and service in self._known:
+                failing.append(min(findings))
+            elif not callers:
+                del self._callers[service]
                 self._known.discard(service)
-        accused, ranks = {each.service for each in failing}, Counter[str]()
+        listed, ranks = {each.service for each in failing}, Counter[str]()
         for service, (owner, errors, served) in unreported.items():
             is_failing = round(errors) >= max(FAILED_MIN, FAILED_SHARE * served)
-            if is_failing and service not in accused and not is_lane(service):
+            if is_failing and service not in listed and not is_lane(service):
                 ranks[tenant_of(owner)] += 1
                 failing.append(_Finding(ranks[tenant_of(owner)], service, PROVIDERS))
             yield
-        self.failing, self.unrouted = _first(failing), unrouted
-        self.disputed = _first([each for each in disputed if each.service not in self.failing])
-
-
-def _first(findings: list[_Finding]) -> dict[ServiceName, str]:
-    return {each.service: each.identity for each in sorted(findings)[:LISTED_MAX]}
+        self.failing = {each.service: each.identity for each in sorted(failing)[:LISTED_MAX]}
+        self.unrouted = unrouted

@@ -61,7 +61,7 @@ _RESCAN_S: Final = 0.001
 OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource], None]
 """A callback that receives an identity, a service, the attempts by instance and their source.
 
-The counts are uncapped, and must not be changed. The identity is "" for a client without a token.
+The counts must not be changed. The identity is "" for a client without a token.
 """
 
 

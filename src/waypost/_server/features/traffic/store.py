@@ -4,8 +4,8 @@ A report is divided among the slots that its period overlaps. A slot is *closed*
 for it are due, and only closed slots are read. Rates therefore depend neither on the time at which
 a consumer reports, nor on the time at which they are read.
 
-Closing a slot applies the caps of ``majority``, and appends a point to the series of the service
-and of each version. The last few slots also keep their sums by instance and consumer.
+Closing a slot appends a point to the series of the service and of each version. The last few slots
+also keep their sums by instance and consumer.
 
 The consumers' side and the providers are stored apart, and merged when they are read. The two sides
 never divide a call among the slots in quite the same way, so current figures merge whole windows.
@@ -22,9 +22,8 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from waypost._protocol.diagnostics import TrafficSeries, TrafficSummary
-from waypost._protocol.statuses import CANCELED, NO_INSTANCE
-from waypost._protocol.traffic import ERROR_RATE_HIGH, Counts, InstanceCounts, TrafficSource
-from waypost._server.features.traffic.majority import AGREED, Verdict, compare
+from waypost._protocol.statuses import NO_INSTANCE
+from waypost._protocol.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.sums import Sums, excess, merge, rounded, total_of
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import CacheShares, SharedLimit, tenant_of
@@ -54,10 +53,6 @@ NO_VERSION: Final = "\0"
 """The key that takes the place of a version for the calls that found no instance."""
 _OTHER_VERSIONS: Final = "\1"
 """The key of all versions that have no series, which bounds the work of merging a slot."""
-_DILUTED_RATE: Final = 2 * ERROR_RATE_HIGH
-"""The providers' error rate that contradicts a healthy total. The margin allows for timing."""
-_DILUTED_MIN: Final = 5
-"""The number of the providers' errors that can contradict a total. Fewer are noise."""
 _FIELDS: Final = 4
 _NO_POINT: Final = array("f", [0.0, 0.0, nan, nan])
 _K = TypeVar("_K")
@@ -109,17 +104,15 @@ class Series:
 class ServiceSlot:
     """The attempts on one service during one slot."""
 
-    __slots__ = ("began_s", "capped", "consumers", "instances", "is_disputed", "is_partial",
-                 "own_served", "reported", "served", "served_by_instance", "versions")  # fmt: skip
+    __slots__ = ("began_s", "consumers", "instances", "is_partial", "own_served", "served",
+                 "served_by_instance", "versions")  # fmt: skip
 
     def __init__(self, began_s: float) -> None:
         self.began_s = began_s
-        self.reported: dict[tuple[str, str], Sums] = {}
-        """The sums by version and identity. Closing the slot replaces them with ``versions``."""
         self.versions: dict[str, Sums] = {}
-        """The capped sums of the consumers' side."""
+        """The sums of the consumers' side by version."""
         self.served: dict[str, Sums] = {}
-        """The providers' sums by version. Each sees other requests, so they do not vote."""
+        """The providers' sums by version."""
         self.served_by_instance: dict[tuple[InstanceId, str], Sums] = {}
         self.own_served: dict[str, float] = {}
         """The part of each version's reports in ``served`` that this node has received."""
@@ -129,9 +122,8 @@ class ServiceSlot:
         The id is "" for instances that are not registered.
         """
         self.consumers: dict[tuple[str, str], Sums] = {}
-        """The uncapped sums by consumer and identity."""
-        self.capped: set[str] = set()
-        self.is_disputed = self.is_partial = False
+        """The sums by consumer and identity."""
+        self.is_partial = False
 
 
 class Window(NamedTuple):
@@ -148,7 +140,7 @@ class Window(NamedTuple):
 class StoredService:
     """The series and the latest slots of one service."""
 
-    __slots__ = ("callers", "owner", "recent", "summary", "total", "verdict", "versions")
+    __slots__ = ("callers", "owner", "recent", "summary", "total", "versions")
 
     def __init__(self, owner: str, slot: int) -> None:
         self.owner = owner
@@ -158,8 +150,6 @@ class StoredService:
         self.total = Series(slot)
         self.versions: dict[str, Series] = {}
         self.recent: dict[int, ServiceSlot] = {}
-        self.verdict: Verdict = AGREED
-        """The latest verdict. It applies to the instances, whose sums do not name identities."""
         self.summary: tuple[int, TrafficSummary | None] = (0, None)
 
     def note_caller(self, tenant: str, slot: int) -> None:
@@ -250,15 +240,11 @@ class TrafficStore:
             slot.is_partial |= _OTHER_VERSIONS in stored
             add = _add_served if reporter.source == "provider" else _add_totals
             add(opened, slot, reporter, stored, share)
-            if not (slot.reported or slot.served):  # There may be no figures to mark as partial.
+            if not (slot.versions or slot.served):  # There may be no figures to mark as partial.
                 self.dropped_at = max(self.dropped_at, number)
             if rows:  # Dividing the instances among the slots would double the cost of a report.
                 share = (ended_s - from_s) / (ended_s - began_s)
-                verdict = AGREED if reporter.source == "provider" else service.verdict
-                weight = verdict.weights.get(reporter.identity, 1.0)
-                latency_weight = verdict.latency_weights.get(reporter.identity, 1.0)
-                shares = share * weight, share * latency_weight
-                _add_instances(opened, slot, reporter, rows, shares)
+                _add_instances(opened, slot, reporter, rows, share)
                 rows = []
 
     def add_unrouted(
@@ -348,7 +334,8 @@ class TrafficStore:
         for number in sorted(each for each in self._open if each < end):
             for name, slot in self._open.pop(number).services.items():
                 if (service := self.services.get(name)) is not None:
-                    yield from _close(service, number, slot)
+                    _close(service, number, slot)
+                yield
         before, self.end = self.end, end
         unreported: dict[ServiceName, Unreported] = {}
         for name in list(self.services):
@@ -366,8 +353,6 @@ class TrafficStore:
             return
         for number in [each for each in service.recent if each < self.end - WINDOW_SLOTS]:
             del service.recent[number]
-        if not service.recent:
-            service.verdict = AGREED
         for version, series in list(service.versions.items()):
             if series.last < self.end - SLOTS:
                 del service.versions[version]
@@ -400,8 +385,6 @@ class TrafficStore:
                 summary = TrafficSummary(
                     **msgspec.structs.asdict(total.figures(window.seconds)),
                     sparkline=recent.rate,
-                    is_disputed=any(slot.is_disputed for slot in slots)
-                    or _is_diluted(total, slots),
                     is_partial=any(slot.is_partial for slot in slots),
                 )
             service.summary = self.end, summary
@@ -427,17 +410,6 @@ def _merged(slots: list[ServiceSlot]) -> dict[str, Sums]:
     called = _by_version(slot.versions for slot in slots)
     served = _by_version(slot.served for slot in slots)
     return {each: merge(called.get(each), served.get(each)) for each in called | served}
-
-
-def _is_diluted(total: Sums, slots: list[ServiceSlot]) -> bool:
-    """Return True if the providers fail, but the consumers' many successes hide it in the total.
-
-    Any consumer can claim successes, and the providers have no vote in ``majority``.
-    """
-    served = [sums for slot in slots for sums in slot.served.values()]
-    errors = sum(sums.errors - sums.statuses.get(CANCELED, 0) for sums in served)
-    limit = max(_DILUTED_MIN, _DILUTED_RATE * sum(sums.requests for sums in served))
-    return errors >= limit and total.errors < ERROR_RATE_HIGH * total.requests
 
 
 def _unreported(service: StoredService) -> Unreported | None:
@@ -478,17 +450,16 @@ def _add_totals(
     share: float,
 ) -> None:
     identity, key = reporter.identity, (reporter.consumer, reporter.identity)
-    consumer = slot.consumers.get(key)
+    versions, consumer = slot.versions, slot.consumers.get(key)
     if consumer is None and len(slot.consumers) < CONSUMERS_MAX:
         consumer = _create(opened.detail_rows, slot.consumers, key, identity)
     for version, counts in by_version.items():
-        key = version, identity
-        sums = slot.reported.get(key) or _create(opened.version_rows, slot.reported, key, identity)
+        sums = versions.get(version) or _create(opened.version_rows, versions, version, identity)
         for each in (sums, consumer):
             if each is None:
                 slot.is_partial = True
             else:
-                each.add_counts(counts, reporter.source, share, share)
+                each.add_counts(counts, reporter.source, share)
 
 
 def _add_served(
@@ -501,7 +472,7 @@ def _add_served(
     rows, served = opened.version_rows, slot.served
     for version, counts in by_version.items():
         if sums := served.get(version) or _create(rows, served, version, reporter.identity):
-            sums.add_counts(counts, "provider", share, share)
+            sums.add_counts(counts, "provider", share)
             if reporter.is_own:
                 own = (counts.requests + counts.overdue) * share
                 slot.own_served[version] = slot.own_served.get(version, 0) + own
@@ -514,46 +485,23 @@ def _add_instances(
     slot: ServiceSlot,
     reporter: Reporter,
     rows: list[InstanceCounts],
-    shares: tuple[float, float],
+    share: float,
 ) -> None:
     identity, source = reporter.identity, reporter.source
     instances = slot.served_by_instance if source == "provider" else slot.instances
     for row in rows:
         key = row.id, row.version
         if sums := instances.get(key) or _create(opened.detail_rows, instances, key, identity):
-            sums.add_counts(row.counts, source, *shares)
+            sums.add_counts(row.counts, source, share)
         else:
             slot.is_partial = True
 
 
-def _close(service: StoredService, number: int, slot: ServiceSlot) -> Steps[None]:
-    """Apply the caps to a slot, and append it to the series."""
-    parts, totals = defaultdict[str, list[Sums]](list), dict[str, Sums]()
-    for (_, identity), sums in slot.reported.items():
-        parts[identity].append(sums)
-    for identity, some in parts.items():
-        totals[identity] = total_of(some)
-        yield
-    verdicts = [(yield from compare(totals))]
-    service.verdict = verdicts[0]
-    by_version = defaultdict[str, dict[str, Sums]](dict)
-    for (version, identity), sums in slot.reported.items():
-        by_version[version][identity] = service.verdict.apply(identity, sums)
-    for version, by_identity in by_version.items():
-        # An identity can agree on the service as a whole, and still blame one version.
-        verdict = (yield from compare(by_identity)) if len(by_version) > 1 else AGREED
-        verdicts.append(verdict)
-        total = Sums()
-        for identity, sums in by_identity.items():
-            total = total_of((total, verdict.apply(identity, sums)))
-            yield
-        slot.versions[version] = total
+def _close(service: StoredService, number: int, slot: ServiceSlot) -> None:
+    """Append a slot to the series."""
     merged = _merged([slot])
     for version, total in merged.items():
         if (series := service.versions.get(version)) is not None:
             series.append(number, total)
-    slot.reported = {}
-    slot.capped = {identity for verdict in verdicts for identity in verdict.latency_weights}
-    slot.is_disputed = any(verdict.is_disputed for verdict in verdicts)
     service.total.append(number, total_of(merged.values()))
     service.recent[number] = slot

@@ -45,16 +45,14 @@ class Sums:
         self.statuses: dict[str, float] = {}
         self.source_bits = 0
 
-    def add_counts(
-        self, counts: Counts, source: TrafficSource, share: float = 1, latency_share: float = 1
-    ) -> None:
-        """Add a share of a report's attempts, and a share of its histogram."""
+    def add_counts(self, counts: Counts, source: TrafficSource, share: float = 1) -> None:
+        """Add a share of a report's attempts."""
         self.requests += counts.requests * share
         self.overdue += counts.overdue * share
         self.source_bits |= _BITS[source]
         latency = self.latency
         for bucket, count in counts.latency.items():
-            latency[bucket] += count * latency_share
+            latency[bucket] += count * share
         if counts.errors or counts.client_errors:
             self.errors += counts.errors * share
             self.client_errors += counts.client_errors * share

@@ -130,15 +130,14 @@ def _scale(instances: dict[tuple[str, str], Sums], slots: Iterable[dict[str, Sum
 
 
 async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> list[ConsumerTraffic]:
-    """Return the uncapped traffic of each consumer of a service."""
-    parts, capped = list[tuple[str, Sums]](), set[str]()
-    for slot in window.slots:
-        async for (consumer, identity), sums in cooperatively(slot.consumers.items()):
-            parts.append((shown := shown_as(consumer), sums))
-            if identity in slot.capped:
-                capped.add(shown)
+    """Return the traffic of each consumer of a service."""
+    parts = (
+        (shown_as(consumer), sums)
+        for slot in window.slots
+        for (consumer, _), sums in slot.consumers.items()
+    )
     figures = await _figures(window, parts)
-    return [ConsumerTraffic(name, each, name in capped) for name, each in figures.items()]
+    return [ConsumerTraffic(name, each) for name, each in figures.items()]
 
 
 async def _totals(parts: Iterable[tuple[_K, Sums]]) -> dict[_K, Sums]:
@@ -158,7 +157,7 @@ async def _figures(window: Window, parts: Iterable[tuple[_K, Sums]]) -> dict[_K,
 
 
 async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> list[Metric]:
-    """Return the uncapped attempts of this node's own clients, so that nodes can be summed."""
+    """Return the attempts of this node's own clients, so that nodes can be summed."""
     samples = defaultdict[str, list[tuple[dict[str, str], float]]](list)
     unlisted, store = 0, traffic.store
     async for name, version, source, sums in cooperatively(store.own_counts()):
@@ -179,8 +178,6 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     async for name in cooperatively(list(store.services)):
         if is_lane(name) or not shows(name) or (summary := store.summary(name)) is None:
             continue
-        if summary.is_disputed:
-            samples["disputed"].append(({"service": name}, 1))
         if summary.unaccounted is not None:
             samples["unaccounted"].append(({"service": name}, summary.unaccounted))
     failing = filter(shows, traffic.call_health.failing)
@@ -193,7 +190,6 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
         metric("waypost_traffic_unaccounted_ratio", samples["unaccounted"][:EXPORTED_MAX]),
         metric("waypost_traffic_overdue_total", samples["overdue"]),
         metric("waypost_traffic_latency_seconds", samples["latency"]),
-        metric("waypost_traffic_disputed", samples["disputed"][:EXPORTED_MAX]),
         metric("waypost_traffic_unlisted", unlisted),
     ]
 

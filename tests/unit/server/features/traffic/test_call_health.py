@@ -1,4 +1,4 @@
-"""When the reported calls make a service failing or disputed."""
+"""When the reported calls make a service failing."""
 
 import random
 
@@ -6,7 +6,7 @@ import pytest
 
 from waypost._protocol.traffic import CallCounts
 from waypost._server.features.traffic import call_health
-from waypost._server.features.traffic.call_health import FORGET_S, VOTE_MIN_S, CallHealth
+from waypost._server.features.traffic.call_health import FORGET_S, VALID_MIN_S, CallHealth
 from waypost._server.runtime.chunking import at_once
 
 GOOD, BAD = CallCounts(100, 0), CallCounts(0, 100)
@@ -28,7 +28,7 @@ class Reports:
             self.now_s += every_s
             at_once(self.health.judge(self.now_s, lambda _: self.exists))
             is_failing = "orders" in self.health.failing
-            states.append("failing" if is_failing else self.health.disputed.get("orders", "ok"))
+            states.append("failing" if is_failing else "ok")
         return states
 
 
@@ -57,21 +57,17 @@ def test_small_share_of_failures_is_tolerated(calls: int, share: float) -> None:
         assert reports.run(shop=CallCounts(calls - failed, failed)) == ["ok"]
 
 
-def test_vote_of_a_consumer_that_has_stopped_ends() -> None:
+def test_consumer_that_has_stopped_is_ignored() -> None:
     reports = Reports()
     reports.run(5, shop=BAD)
-    assert reports.run(every_s=VOTE_MIN_S) == ["ok"]
-
-    reports.run(5, idle=GOOD, stopped=GOOD)
-    assert reports.run(5, new=BAD) == ["new", "new", "failing", "failing", "failing"]
+    assert reports.run(every_s=VALID_MIN_S) == ["ok"]
 
 
-def test_two_tenants_outvote_one_whatever_its_volume() -> None:
-    few, many = CallCounts(1, 0), CallCounts(0, 10**8)
+def test_failing_caller_is_named_although_all_others_succeed() -> None:
+    reports = Reports()
+    reports.run(a=GOOD, b=GOOD, c=GOOD, shop=CallCounts(0, 5))
 
-    assert Reports().run(shop=few, web=few, evil=many) == ["evil"]
-    assert Reports().run(1, 5, **{"a@evil": BAD, "b@evil": BAD, "x": few, "y": few}) == ["a@evil"]
-    assert Reports().run(shop=BAD, web=BAD, a=GOOD, b=GOOD, c=GOOD) == ["failing"]
+    assert reports.health.failing == {"orders": "shop"}
 
 
 @pytest.mark.parametrize("liars", [["evil"], ["a@evil", "b@evil"], ["evil", ""], ["x@prod", "y"]])
@@ -81,21 +77,14 @@ def test_one_tenant_cannot_hide_failing_calls(liars: list[str]) -> None:
     assert Reports().run(1, 5, **reported) == ["failing"]
 
 
-def test_quiet_consumers_contradict_between_their_calls() -> None:
-    reports = Reports()
-    reports.run(3, 45, shop=CallCounts(1, 0), web=CallCounts(1, 0))
-
-    assert reports.run(5, evil=BAD) == ["evil"] * 5
-
-
-def test_unknown_service_is_disputed_until_it_has_existed() -> None:
+def test_unknown_service_is_not_failing_until_it_has_existed() -> None:
     reports, states = Reports(), list[str]()
     for reports.exists in (False, True, False):
         states += reports.run(shop=BAD)
-    assert states == ["shop", "failing", "failing"]
+    assert states == ["ok", "failing", "failing"]
 
     reports.run(every_s=FORGET_S)
-    assert reports.run(shop=BAD) + reports.run(web=BAD) == ["shop", "failing"]
+    assert reports.run(shop=BAD, web=BAD) == ["ok"]
 
 
 def test_invented_names_are_bounded_and_hide_no_service(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,7 +96,7 @@ def test_invented_names_are_bounded_and_hide_no_service(monkeypatch: pytest.Monk
 
     reports.run(shop=BAD)
     assert list(reports.health.failing) == ["orders", "a0", "a1"]
-    assert len(reports.health._votes) == 11
+    assert len(reports.health._callers) == 11
 
     reports.run(every_s=FORGET_S)
-    assert (reports.health._votes, reports.health._limit.held("evil")) == ({}, 0)
+    assert (reports.health._callers, reports.health._limit.held("evil")) == ({}, 0)

@@ -82,7 +82,6 @@ async def test_each_call_counts_once(
         )
         assert (figures.errors, figures.sources) == (sum(statuses.values()), list(reports))
     assert traffic.series.rate[-1] == rate
-    assert not current_of(traffic).is_disputed
     assert [row.consumer for row in traffic.consumers or ()] == list(reports.keys() - {"provider"})
     assert (traffic.providers is None) == (unaccounted is None)
 
@@ -210,21 +209,11 @@ async def test_statuses_are_bounded_and_client_errors_displace_no_failure() -> N
     assert sum(count for status, count in figures.statuses.items() if status[0] != "4") == 120
 
 
-@pytest.mark.parametrize(
-    ("claimed", "served", "is_disputed"),
-    [
-        (counts(10**6), failing(500, http_500=100), True),
-        (failing(10**6, http_500=100), failing(500, http_500=100), True),
-        (counts(10**6), failing(500, http_500=4), False),
-        (counts(500), failing(500, canceled=100), False),
-        (failing(510, http_500=5), failing(500, http_500=5), False),
-    ],
-    ids=["successes", "also the errors", "few errors", "lost hedges", "borderline"],
-)
-async def test_claimed_successes_cannot_make_failing_providers_look_healthy(
-    claimed: Counts, served: Counts, *, is_disputed: bool
-) -> None:
-    now = current_of(await steady({"log": claimed, "provider": served}))
+async def test_claimed_successes_do_not_hide_failing_providers() -> None:
+    harness = TrafficHarness()
+    traffic = await steady({"log": counts(10**6), "provider": counts(500, 200)}, harness)
+    at_once(harness.traffic.judge_calls(lambda _: True))
 
-    assert now.error_rate < 0.01
-    assert now.is_disputed == now.has_bad_calls == is_disputed
+    assert traffic.providers is not None
+    assert traffic.providers.error_rate == 0.4
+    assert harness.traffic.call_health.failing == {"orders": PROVIDERS}

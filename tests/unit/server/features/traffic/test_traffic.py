@@ -1,29 +1,22 @@
-"""How a node aggregates traffic reports: rates, caps, limits and pacing."""
+"""How a node aggregates traffic reports: rates, limits and pacing."""
 
 import asyncio
-import io
 import random
-import re
 from collections.abc import Mapping
 from typing import Any, cast
 from unittest.mock import Mock
 
 import msgspec
 import pytest
-from msgspec.structs import replace
-from rich.console import Console
 
-from waypost._cli import top
-from waypost._protocol.diagnostics import ServiceHealth, ServiceTraffic, TrafficSummary
+from waypost._protocol.diagnostics import ServiceTraffic, TrafficSummary
 from waypost._protocol.traffic import (
-    ERROR_RATE_HIGH,
     Counts,
     InstanceCounts,
     TrafficReport,
     bucket_of,
 )
 from waypost._server.catalog.rows import Row, pack
-from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.features.traffic import reports, store, views
 from waypost._server.features.traffic.reports import Traffic, validate_report
 from waypost.errors import Invalid, Overloaded
@@ -177,34 +170,6 @@ async def test_unknown_names_are_ignored_but_removed_versions_count() -> None:
     assert [(each.id, each.current.requests) for each in traffic.instances] == [("i-2", 5)]
 
 
-@pytest.mark.parametrize(
-    "lie", [counts(10**7, 10**7), counts(10**7, 10**6), counts(10**7, ms=0.1, errors=10**7 // 2)]
-)
-async def test_one_identity_cannot_fake_errors_against_the_others(lie: Counts) -> None:
-    figures = await TrafficHarness().run(a=counts(500), b=counts(500, 2), liar=lie)
-
-    assert current_of(figures).error_rate < 0.013
-    assert current_of(figures).rate == pytest.approx(202)
-    assert current_of(figures).is_disputed
-    assert [row.consumer for row in figures.consumers or () if row.is_capped] == ["liar"]
-    assert figures.instances[0].current.error_rate < 0.013
-
-
-async def test_subjects_of_one_rule_have_one_vote() -> None:
-    liars = {f"s{number}@guest": counts(10**5, 10**5) for number in range(5)}
-    figures = await TrafficHarness().run(12, a=counts(500), b=counts(500, 2), **liars)
-
-    assert current_of(figures).error_rate < 0.013
-    assert {row.consumer for row in figures.consumers or () if row.is_capped} == set(liars)
-
-
-async def test_subject_is_outvoted_within_its_rule() -> None:
-    subjects = {"a@prod": counts(500), "b@prod": counts(500), "liar@prod": counts(10**5, 10**5)}
-    figures = await TrafficHarness().run(12, web=counts(500), **subjects)
-
-    assert [row.consumer for row in figures.consumers or () if row.is_capped] == ["liar@prod"]
-
-
 @pytest.mark.parametrize("limit", ["SERIES_MAX", "ROWS_MAX"])
 async def test_many_subjects_leave_room_for_another_tenant(
     limit: str, monkeypatch: pytest.MonkeyPatch
@@ -220,84 +185,14 @@ async def test_many_subjects_leave_room_for_another_tenant(
     assert current_of(await harness.read()).requests == 5
 
 
-async def test_one_identity_cannot_hide_the_errors_of_the_others() -> None:
-    figures = await TrafficHarness().run(a=counts(500, 100), b=counts(500, 110), liar=counts(10**7))
+async def test_figures_are_plain_sums_with_a_row_per_caller() -> None:
+    figures = await TrafficHarness().run(a=counts(50), b=counts(50), gateway=counts(4_900, 2_450))
 
-    assert current_of(figures).error_rate == pytest.approx(0.21, abs=0.01)
-
-
-@pytest.mark.parametrize("ms", [0.5, 5_000])
-async def test_one_identity_cannot_fake_the_latency(ms: float) -> None:
-    figures = await TrafficHarness().run(a=counts(500), b=counts(500), liar=counts(10**7, ms=ms))
-
-    assert (current_of(figures).p50_ms, current_of(figures).p99_ms) == pytest.approx(
-        (10, 10), rel=0.26
-    )
-    assert current_of(figures).is_disputed
-
-
-async def test_one_identity_cannot_blame_one_version() -> None:
-    honest = {"1": counts(450), "2": counts(50)}
-    figures = await TrafficHarness().run(
-        a=honest, b=honest, liar={"1": counts(10**6), "2": counts(10**4, 10**4)}
-    )
-
-    assert figures.versions[1].series.error_rate[-1] == pytest.approx(0.01, abs=0.001)
-
-
-@pytest.mark.parametrize(
-    ("others", "error_rate", "is_disputed"),
-    [
-        ({"small": counts(100, 5)}, 0.05, False),
-        ({"small": counts(100, 100)}, 0.0595, True),
-        ({"small": counts(90, 5), "tiny": counts(10)}, 0.05, False),
-    ],
-)
-async def test_gateway_with_most_calls_counts_in_full(
-    others: dict[str, Counts], error_rate: float, is_disputed: bool
-) -> None:
-    figures = await TrafficHarness().run(12, gateway=counts(9_900, 495), **others)
-
-    assert (current_of(figures).rate, current_of(figures).error_rate) == (2_000, error_rate)
-    assert current_of(figures).is_disputed == is_disputed
-
-
-async def test_outvoted_consumer_keeps_its_uncapped_counts() -> None:
-    harness, uncapped = TrafficHarness(), dict[str, Counts]()
-    harness.traffic.on_counts.append(
-        lambda identity, _, rows, _source: uncapped.update({identity: rows[0].counts})
-    )
-
-    figures = await harness.run(a=counts(500), b=counts(500), unlucky=counts(500, 250))
-
-    row = (figures.consumers or [])[-1]
-    assert (row.consumer, row.current.rate, row.current.error_rate) == ("unlucky", 100, 0.5)
-    assert uncapped["unlucky"] == counts(500, 250)
-
-
-async def test_metric_marks_a_service_while_it_is_disputed() -> None:
-    harness = TrafficHarness()
-
-    async def disputed(is_shown: bool = True) -> list[tuple[dict[str, str], float]]:
-        metrics = await views.traffic_metrics(harness.traffic, lambda _: is_shown)
-        return next(each.samples for each in metrics if each.name == "waypost_traffic_disputed")
-
-    await harness.run(a=counts(500), b=counts(500), unlucky=counts(500, 500))
-    assert await disputed() == [({"service": "orders"}, 1)]
-    assert await disputed(is_shown=False) == []
-    await harness.run(a=counts(500), b=counts(500), unlucky=counts(500))
-    assert await disputed() == []
-
-
-async def test_disputed_service_does_not_look_healthy_in_top() -> None:
-    figures = await TrafficHarness().run(a=counts(500), b=counts(500), unlucky=counts(500, 500))
-    assert current_of(figures).error_rate < ERROR_RATE_HIGH
-    disputed = ServiceHealth("orders", 2, 2, {"passing": 2}, traffic=current_of(figures))
-    agreed = replace(disputed, traffic=replace(current_of(figures), is_disputed=False))
-
-    assert ORDERS["health"](disputed) < ORDERS["health"](agreed)
-    Console(file=(text := io.StringIO()), width=80).print(top._traffic_screen("orders", figures))
-    assert re.search(r"\(all\).*\(disputed\)", text.getvalue())
+    assert (current_of(figures).rate, current_of(figures).error_rate) == (1_000, 0.49)
+    assert figures.versions[0].series.error_rate[-1] == 0.49
+    assert figures.instances[0].current.error_rate == 0.49
+    rows = {row.consumer: row.current.error_rate for row in figures.consumers or ()}
+    assert rows == {"a": 0, "b": 0, "gateway": 0.5}
 
 
 async def test_relayed_service_without_rows_is_ignored() -> None:

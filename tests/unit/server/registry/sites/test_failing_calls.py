@@ -17,5 +17,5 @@ async def test_only_existing_remote_services_are_failing(network: SiteNetwork) -
     a.features.traffic.report("shop", TrafficReport("shop", 1, {}, calls))
 
     health = a.features.traffic.call_health
-    await wait_until(lambda: health.disputed, "the calls are judged")
-    assert (set(health.failing), set(health.disputed)) == ({plain, remote}, {typo})
+    await wait_until(lambda: health.failing, "the calls are judged")
+    assert set(health.failing) == {plain, remote}

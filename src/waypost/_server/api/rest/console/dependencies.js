@@ -113,7 +113,7 @@ function caption(focus, isExact, drawn, around, all) {
 function noteOf({ pickable, instances, traffic }) {
   if (!pickable || !trafficTone(traffic)) return `${pickable} / ${instances} ${t("usable", "可用")}`;
   if (errorTone(traffic)) return `${percentText(traffic.error_rate)} ${t("errors", "错误")}`;
-  return hangTone(traffic) ? overdueText(traffic) : t("disputed", "有争议");
+  return overdueText(traffic);
 }
 
 function drawing(dependencies, health, focus) {

@@ -20,7 +20,7 @@ export function hangTone({ overdue, requests, p99_ms }) {
 
 /** Returns the worst tone of the figures, which may be missing. */
 export function trafficTone(figures) {
-  const tones = figures ? [errorTone(figures), hangTone(figures), figures.is_disputed && "warn"] : [];
+  const tones = figures ? [errorTone(figures), hangTone(figures)] : [];
   return ["bad", "warn"].find((each) => tones.includes(each)) ?? "";
 }
 

@@ -104,7 +104,7 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
     with_bad_calls ?? "–",
     without_reports
       ? t(`${without_reports} without reports`, `${without_reports} 个服务没有上报`)
-      : t("1% errors, hangs or disputes", "1% 错误、挂起或有争议"),
+      : t("1% errors, or hangs", "1% 错误或挂起"),
     with_bad_calls ? "warn" : without_reports || !matching ? "" : "good",
   ),
 ];
@@ -157,14 +157,13 @@ function splitNote(split) {
   ];
 }
 
-function instanceNote({ service, state, by_health, traffic }, failure) {
+function instanceNote({ service, state, by_health }, failure) {
   if (state === "absent") return h("span.soft", t("needs no instances", "不需要实例"));
   const counts = Object.entries(by_health).filter(([state]) => state !== "passing");
   const reason = failure && (failure.output || failure.why);
   return h(
     "span",
     { title: reason },
-    traffic?.is_disputed && h("span.warn", t("reports disagree ", "上报相互矛盾 ")),
     counts.sort().map(([state, count]) => badge(state, count)),
     failure && [instanceLink({ service, id: failure.id }), h("span.soft", reason && `: ${reason}`)],
   );

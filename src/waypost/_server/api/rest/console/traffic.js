@@ -36,15 +36,15 @@ export const rangeChoice = (minutes) =>
 export function trafficTiles(current) {
   const titles = [t("Requests per second", "每秒请求数"), t("Errors", "错误率"), t("Latency (p99)", "延迟（p99）")];
   if (!current) return titles.map((title) => tile(title, "–", t("no reports", "没有上报"), "soft"));
-  const { rate, error_rate, errors, requests, p50_ms, p99_ms, is_disputed } = current;
+  const { rate, error_rate, errors, requests, p50_ms, p99_ms } = current;
   const latency = (ms) => (ms === null ? "–" : latencyText(ms));
   return [
     tile(titles[0], rateText(rate), t("last 30 s, with retries", "最近 30 秒，含重试")),
     tile(
       titles[1],
       requests ? percentText(error_rate) : "–",
-      [t(`${errors} of ${requests} attempts`, `${requests} 次中 ${errors} 次`), is_disputed && t(", disputed", "，有争议")],
-      errorTone(current) || (is_disputed ? "warn" : ""),
+      t(`${errors} of ${requests} attempts`, `${requests} 次中 ${errors} 次`),
+      errorTone(current),
     ),
     hangTone(current)
       ? tile(titles[2], overdueText(current), `p99 ${latency(p99_ms)}`, hangTone(current))
@@ -53,7 +53,7 @@ export function trafficTiles(current) {
 }
 
 /** Returns the reasons why the figures are missing or may be wrong. */
-export function caveats({ is_collected, is_partial, current, consumers }) {
+export function caveats({ is_collected, is_partial, current }) {
   if (!is_collected)
     return h("p.verdict", t("This node runs with --no-traffic, so it has no traffic figures.", "此节点以 --no-traffic 运行，没有流量数据。"));
   return [
@@ -67,12 +67,6 @@ export function caveats({ is_collected, is_partial, current, consumers }) {
       ),
     current && h("small", coverageText(current)),
     current && hangTone(current) && h(`p.verdict.${hangTone(current)}`, hangText(current)),
-    current?.is_disputed &&
-      h(
-        "p.verdict.warn",
-        t("The reports contradict each other, so the totals may hide errors. ", "各方的上报相互矛盾，汇总数据可能掩盖错误。"),
-        consumers?.length > 0 && t("Compare the consumers below.", "请在下方对比各消费者。"),
-      ),
     is_partial &&
       h("p.verdict.warn", t("The figures are incomplete, because the node has reached a limit.", "节点已达到上限，数据不完整。")),
   ];
@@ -141,11 +135,8 @@ function marksOf({ deployments, splits }, toneOf) {
 export function consumerCard({ consumers }) {
   if (!consumers?.length) return null;
   const [listed, pager] = paged(consumers, "consumers", 10);
-  const row = ({ consumer, current, is_capped }) => [
-    [
-      h("a", { href: link("dependencies", { service: consumer }) }, consumer),
-      is_capped && h("small.warn", t("contradicted by others, so it barely counts", "与其他上报矛盾，几乎不计入")),
-    ],
+  const row = ({ consumer, current }) => [
+    h("a", { href: link("dependencies", { service: consumer }) }, consumer),
     current.sources.join(", "),
     ...figureCells(current),
   ];
