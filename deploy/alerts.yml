@@ -92,30 +92,24 @@ groups:
         annotations: {summary: "Consumers or providers report that the calls to {{ $labels.service }} fail.", runbook: "docs/how-to/runbook.md#waypostcallsfailing"}
       # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
       - alert: WaypostRolloutRolledBack
-        # The alert ends after 15 minutes, unless the failed version still has a share.
-        expr: >-
-          max by (job, service, version) (
-            waypost_rollout_state{state="rolled_back"} == 1
-            and ignoring (state) (waypost_rollout_change_age_seconds < 900 or waypost_rollout_share_ratio > 0)
-            unless on (job, instance) waypost_hears_majority == 0
-          )
+        expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutRolledBack"} unless on (job, instance) waypost_hears_majority == 0)
         labels: {severity: warning}
         annotations: {summary: "Version {{ $labels.version }} of {{ $labels.service }} was rolled back.", runbook: "docs/how-to/runbook.md#waypostrolloutrolledback"}
       - alert: WaypostRolloutPaused
-        expr: max by (job, service, version) (waypost_rollout_state{state="paused"} unless on (job, instance) waypost_hears_majority == 0) > 0
+        expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutPaused"} unless on (job, instance) waypost_hears_majority == 0)
         for: 30s
         labels: {severity: warning}
         annotations: {summary: "The rollout of {{ $labels.service }} {{ $labels.version }} is paused.", runbook: "docs/how-to/runbook.md#waypostrolloutpaused"}
       - alert: WaypostRolloutStuck
-        expr: max by (job, service, version) (waypost_rollout_stuck unless on (job, instance) waypost_hears_majority == 0) > 0
+        expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutStuck"} unless on (job, instance) waypost_hears_majority == 0)
         for: 30s
         labels: {severity: warning}
-        annotations: {summary: "The rollout of {{ $labels.service }} {{ $labels.version }} cannot take its next step.", runbook: "docs/how-to/runbook.md#waypostrolloutstuck"}
-      - alert: WaypostRolloutHeld
-        expr: max by (job, service, version) (waypost_rollout_held unless on (job, instance) waypost_hears_majority == 0) > 0
+        annotations: {summary: "The rollout of {{ $labels.service }} {{ $labels.version }} is still waiting for its first instance.", runbook: "docs/how-to/runbook.md#waypostrolloutstuck"}
+      - alert: WaypostInstancesUnused
+        expr: max by (job, service, version) (waypost_rollout_problem{kind="InstancesUnused"} unless on (job, instance) waypost_hears_majority == 0)
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "Version {{ $labels.version }} of {{ $labels.service }} was deployed, but gets no calls.", runbook: "docs/how-to/runbook.md#waypostrolloutheld"}
+        annotations: {summary: "Most healthy instances of {{ $labels.service }} get no calls.", runbook: "docs/how-to/runbook.md#waypostinstancesunused"}
       - alert: WaypostLeasesExpiring
         expr: max by (job) (waypost_problems{kind="LeasesExpiring"}) > 0
         labels: {severity: warning}

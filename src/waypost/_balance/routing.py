@@ -47,6 +47,10 @@ def _may_be_reserve(record: Record) -> bool:
     return is_resolvable(record) and not is_unconfirmed(record)
 
 
+def _sizes(groups: Mapping[str, Group]) -> dict[str, int]:
+    return {version: len(group.endpoints) for version, group in groups.items()}
+
+
 class Versions:
     """The usable versions of a service that has a routing rule, and their current shares."""
 
@@ -63,11 +67,13 @@ class Versions:
         self._groups = groups
         self.is_rollout = is_rollout
         """Whether a rollout compares the versions, and can be relied on to roll back."""
-        shares = rule.shares_among(groups)
+        sizes = _sizes(groups)
+        shares = rule.shares_among(sizes)
         ejected = [] if self.is_rollout else [v for v in shares if groups[v].is_ejected(now_ns)]
         self.ejected = ejected if len(ejected) < len(shares) else []
         """The versions that have lost their share because all of their instances are ejected."""
-        self.split = Split(rule.shares_among(shares.keys() - self.ejected), points)
+        sizes = {version: size for version, size in sizes.items() if version not in self.ejected}
+        self.split = Split(rule.shares_among(sizes), points)
 
     def pick(self) -> TrackedEndpoint:
         """Pick the instance for a first attempt without a key."""
@@ -132,8 +138,7 @@ class Routing:
         """Set the instances and the rule, which take effect with the next ``share_out``."""
         if rule != self._rule:
             self._patience = FAILING_SECONDS_MAX
-        rollout = None if rule is None else rule.rollout
-        self._canary = rollout.version if rollout is not None and rollout.is_active else None
+        self._canary = None if rule is None or rule.is_remote else rule.canary
         self._rule, self._next_groups, self._can_report = rule, {}, can_report
         if rule is not None and usable:
             members: dict[str, list[TrackedEndpoint]] = {}
@@ -159,7 +164,7 @@ class Routing:
         groups, rule, whole = self._next_groups, self._rule, self._whole
         dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
         serving = whole.endpoints
-        if rule and (shares := rule.shares_among(groups)):
+        if rule and (shares := rule.shares_among(_sizes(groups))):
             self._points = self._points or golden_sequence(self._random)
             is_rollout = self._canary is not None and self._can_report and self._patience > 0
             versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)
@@ -248,5 +253,7 @@ class Routing:
         versions, version = self.versions, endpoint.instance.version
         if versions and version in versions.ejected:
             return endpoint.why
-        is_used = version in tiers_of(self._rule, [version, *self.groups])[0]
-        return "" if is_used else f"version {version!r} has no share"
+        if self._rule is None or version in tiers_of(self._rule, [version, *self.groups])[0]:
+            return ""
+        is_rejected = version in self._rule.rejected
+        return f"version {version!r} {'was rejected' if is_rejected else 'has no share'}"

@@ -28,10 +28,10 @@ from waypost._protocol.diagnostics import (
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.rollouts import RolloutStatus
-from waypost._protocol.routing import Split, shares_text
+from waypost._protocol.rollouts import RolloutStatus, VersionShare
+from waypost._protocol.routing import Split, shares_text, state_text
 from waypost._protocol.wire import Inspect
-from waypost.errors import Denied, NoInstance, UnknownInstance, UnknownService
+from waypost.errors import Denied, NoInstance, UnknownInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_pickable, lane_name
 
 if TYPE_CHECKING:
@@ -75,9 +75,10 @@ class _Description(msgspec.Struct, frozen=True):
 async def describe(registry: "waypost.Registry", name: str) -> int:
     """Show everything about the service NAME on one screen.
 
-    The command shows the state and its reason, the declaration, instances, lanes, checks, split,
-    rollout, traffic, callers, recent changes and problems. It names the parts that the token may
-    not see. When the output is piped, it prints one JSON object with the complete lists.
+    The command shows the state and its reason, the declaration, instances, lanes, checks, the share
+    of each version and its reason, the split, rollout, traffic, callers, recent changes and
+    problems. It names the parts that the token may not see. When the output is piped, it prints one
+    JSON object with the complete lists.
 
     \b
     Exit codes: 0 success, even if the service is down, 1 the registry knows nothing of the service.
@@ -154,7 +155,7 @@ async def _collect(registry: "waypost.Registry", name: str) -> _Description:
     with suppress(Denied):
         checks = (await registry.checks(name)).checks
     split = next(iter((await registry.splits(name)).splits), None)
-    if split is not None and split.rollout is not None:
+    with suppress(UnknownRollout):
         rollout = await registry.rollout(name)
     traffic = await core.inspect(Inspect("traffic", name))
     page = await core.inspect(Inspect("history", name, limit=_CHANGES_MAX))
@@ -182,6 +183,7 @@ def _as_json(shown: _Description) -> dict[str, object]:
         "instances": list(map(instance_view, shown.records)),
         "lanes": {lane: list(map(instance_view, some)) for lane, some in shown.lanes.items()},
         "checks": None if checks is None else list(map(output.check_view, checks)),
+        "versions": shown.details.versions,
         "split": shown.split,
         "rollout": shown.rollout,
         "traffic": shown.traffic.current,
@@ -200,6 +202,7 @@ def _print(shown: _Description) -> None:
         "Declared": [_declaration_text(details.declared)],
         "Lanes": [_lane_text(lane, records) for lane, records in shown.lanes.items()] or ["none"],
         "Checks": _check_lines(shown.checks),
+        "Versions": list(map(_version_text, details.versions)) or ["none"],
         "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
         "Rollout": [_rollout_text(shown.rollout)],
         "Traffic": [_traffic_text(shown.traffic)],
@@ -218,9 +221,6 @@ def _print(shown: _Description) -> None:
     if shown.records:
         click.echo()
         note = f"{health.pickable} of {output.count_text(health.instances, 'instance')} usable"
-        shares = shown.split.shares if shown.split else {}
-        if idle := sum(shares.get(each.instance.version) == 0 for each in shown.records):
-            note += f", {idle} in a version whose share is 0%"
         if len(shown.records) > _ROWS_MAX:
             note += ". Run 'waypost resolve --health any' to list all."
         output.print_instances(sorted(shown.records, key=is_pickable)[:_ROWS_MAX], note)
@@ -266,8 +266,16 @@ def _rollout_text(rollout: RolloutStatus | None) -> str:
     if rollout is None:
         return "none"
     step = f"step {rollout.step + 1} of {len(rollout.steps)}" if rollout.has_begun else "not begun"
-    reason = rollout.warning or rollout.waiting or rollout.why
-    return f"version {rollout.version}, {rollout.state.replace('_', ' ')}, {step}. {reason}".strip()
+    parts = [f"version {rollout.version}, {state_text(rollout.state, rollout.label)}, {step}."]
+    parts.append(rollout.waiting or rollout.why)
+    if rollout.decided_by:
+        parts.append(f"Decided by: {', '.join(rollout.decided_by)}.")
+    return " ".join(parts).strip()
+
+
+def _version_text(shown: VersionShare) -> str:
+    facts = f"{shown.verdict}, {shown.healthy} healthy, {shown.share:g}% of the calls"
+    return f"{shown.version or '(none)'}: {facts}. {shown.why}"
 
 
 def _traffic_text(traffic: ServiceTraffic) -> str:

@@ -135,12 +135,10 @@ def _event_text(event: InstanceEvent) -> "Text":
 def _split_cells(change: PastSplit) -> "tuple[Text, str]":
     """Return the event and the reason for a change to a split."""
     split = change.split
-    whys = [shares_text(split.shares) or ("no split" if split.rollout else "removed"), change.why]
-    if split.rollout is not None and split.rollout.warning:
-        whys.append(f"warning: {split.rollout.warning}")
+    whys = [change.why or shares_text(split.shares) or "removed"]
     for role, names in witnesses_of(split).items():
         whys.append(f"{role.replace('_', ' ')}: {', '.join(names)}")
-    event = change.event if change.event in ("split", "cleanup", "held") else "rollout"
+    event = "rollout" if change.why else "split"
     what = output.styled(event, "red" if change.event == "rolled_back" else "blue")
     return what, "; ".join(why.removesuffix(".") for why in whys if why)
 

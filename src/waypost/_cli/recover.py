@@ -72,7 +72,7 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
             f"Recovery is complete. Start {' and '.join(starts)} as before, then add the "
             "other nodes as new members.",
             "Recent changes to splits may be lost, and running rollouts will be paused, so review "
-            "them with 'waypost list splits'.",
+            "them with 'waypost list splits' and 'waypost list rollouts'.",
         )
     else:
         echo("Nothing was changed. Pass --accept-data-loss to recover without a prompt.")

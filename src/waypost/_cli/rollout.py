@@ -20,6 +20,7 @@ from waypost._client.rollouts import follow
 from waypost._protocol.durations import format_duration
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutStatus, VersionFigures
+from waypost._protocol.routing import state_text
 from waypost._protocol.traffic import sources_text
 from waypost.errors import Invalid
 
@@ -53,11 +54,11 @@ class _StartsByDefault(click.Group):
 
 @click.group(cls=_StartsByDefault, short_help="Roll out a version, and roll back if it is worse.")
 def rollout() -> None:
-    """Move a service's traffic to a new version in steps, and roll back if the version is worse.
+    """Give a canary a growing share of the calls, and reject it if it is worse.
 
     \b
     The word 'start' is optional:
-      waypost rollout orders --to 2.15 --steps 1,10,50,100 --hold 2m
+      waypost rollout orders --to 2.15
     """
 
 
@@ -66,7 +67,7 @@ def _percentages(text: str) -> tuple[float, ...]:
         return tuple(float(each.strip().removesuffix("%")) for each in text.split(","))
     except ValueError:
         raise click.BadParameter(
-            f"{text!r} is not a list of percentages. Use a list such as 1,10,50,100."
+            f"{text!r} is not a list of percentages. Use a list such as 5,25,50."
         ) from None
 
 
@@ -89,22 +90,15 @@ _plan_options: Final = with_options(
         default=",".join(f"{step:g}" for step in _PLAN.steps),
         show_default=True,
         metavar="PERCENTAGES",
-        help="The new version's share of the calls in each step. 100 is held at 95 first.",
+        help="The limit for the canary's share of the calls in each step.",
     ),
     click.option(
         "--hold",
         type=duration,
-        default=f"{_PLAN.hold_ms // 60_000}m",
+        default=f"{_PLAN.hold_ms // 1000}s",
         show_default=True,
         metavar="DURATION",
-        help="How long the new version must be healthy and observed in each step.",
-    ),
-    click.option(
-        "--instances",
-        type=click.IntRange(min=1),
-        metavar="COUNT",
-        help="The healthy instances that the new version needs for all calls. Each step waits for "
-        "its share of them. Defaults to the old version's number of instances.",
+        help="How long the canary must have a healthy instance in each step.",
     ),
     click.option(
         "--max-error-increase",
@@ -134,25 +128,27 @@ _plan_options: Final = with_options(
     click.option(
         "--stall-timeout",
         type=duration,
-        default=f"{_PLAN.stall_timeout_ms // 1000}s",
+        default=f"{_PLAN.stall_timeout_ms // 60_000}m",
         show_default=True,
         metavar="DURATION",
-        help="Fail if the new version has no healthy instance, or no reported calls, for this "
-        "long.",
+        help="Fail if a canary that has registered has no healthy instance for this long.",
     ),
     click.option(
         "--deadline",
         type=duration,
         metavar="DURATION",
-        help="Fail if the rollout takes longer. Defaults to about an hour more than the holds and "
-        "the warm-up.",
+        help="Let a canary without enough calls run for this long in total, beyond its holds.",
+    ),
+    click.option(
+        "--require-evidence/--no-require-evidence",
+        help="Fail if the canary has had too few calls, instead of accepting it as not measured.",
     ),
     click.option(
         "--on-failure",
         type=Word(["rollback", "pause"]),
         default=_PLAN.on_failure,
         show_default=True,
-        help="Return the calls to the old version, or keep the split and wait for an operator.",
+        help="Reject the version, or keep its share and wait for an operator.",
     ),
     click.option(
         "--witness",
@@ -190,16 +186,15 @@ _plan_options: Final = with_options(
 async def start(
     registry: "waypost.Registry", name: str, version: str, no_wait: bool, **plan: Any
 ) -> int:
-    """Start a rollout of the service NAME, and follow it until it ends.
+    """Make a version of the service NAME a canary, and wait for the verdict.
 
-    The registry runs the rollout, so it continues if you interrupt this command. Running the same
-    command again follows the same rollout. The command waits through a pause, except with
-    '--on-failure pause', because no deadline ends such a pause.
+    The version may start before or after this command. The registry runs the rollout, so it
+    continues if you interrupt the command. Until it ends, the same command follows it again.
 
     If 'waypost apply' has declared a plan for the service, that plan replaces the defaults.
 
     \b
-    Exit codes: 0 completed, 5 rolled back or aborted, 6 paused with '--on-failure pause'.
+    Exit codes: 0 accepted, 5 rejected or canceled, 6 paused with '--on-failure pause'.
     """
     context = click.get_current_context()
     source_of = context.get_parameter_source
@@ -222,7 +217,7 @@ async def status(registry: "waypost.Registry", name: str, wait: bool) -> int:
     """Show the latest rollout of the service NAME.
 
     \b
-    Exit codes: 0 in progress or completed, 1 no rollout, 5 rolled back or aborted,
+    Exit codes: 0 in progress or accepted, 1 no rollout, 5 rejected or canceled,
     6 paused with '--on-failure pause'.
     """
     return await _show(registry, await registry.rollout(name), follows=wait)
@@ -249,7 +244,7 @@ async def list_rollouts(registry: "waypost.Registry") -> None:
 @click.argument("name")
 @client_command("pause the rollout of {name}")
 async def pause(registry: "waypost.Registry", name: str) -> None:
-    """Stay at the current step. The limits and the deadline still apply."""
+    """Stay at the current step. A fault still rejects the version."""
     _Display().finish(await registry.pause_rollout(name))
 
 
@@ -265,8 +260,20 @@ async def resume(registry: "waypost.Registry", name: str) -> None:
 @click.argument("name")
 @client_command("abort the rollout of {name}")
 async def abort(registry: "waypost.Registry", name: str) -> None:
-    """End a rollout, and return the traffic to the old version."""
+    """Reject the canary, which returns its calls to the old version."""
     _Display().finish(await registry.abort_rollout(name))
+
+
+@rollout.command()
+@click.argument("name")
+@click.argument("version", default="")
+@client_command("promote a version of {name}")
+async def promote(registry: "waypost.Registry", name: str, version: str) -> None:
+    """Accept a version at once, even if it was rejected or has not started.
+
+    VERSION defaults to that of the latest rollout of the service NAME.
+    """
+    _Display().finish(await registry.promote_rollout(name, version))
 
 
 class _Display:
@@ -289,7 +296,7 @@ class _Display:
                 self._live.start()
             self._live.update(_render(current), refresh=True)
             return
-        phase = current.state, current.shares, bool(current.waiting), current.instances_needed
+        phase = current.state, current.shares, bool(current.waiting), current.step
         if phase == self._phase and time.monotonic() - self._printed_s < _REPEAT_S:
             return
         output.print_json(current)
@@ -320,11 +327,10 @@ class _Display:
             self._live = None
 
     def _warn_of(self, current: RolloutStatus) -> None:
-        # A pipeline must start the missing instances, and its stdout is often not logged.
-        is_short = current.instances_needed and not output.is_for_people()
-        for message in current.warning, current.waiting if is_short else "":
-            # The response to a start can join several warnings.
-            if message and not any(message in shown for shown in self._warnings):
+        # The version may be misspelled, and the stdout of a pipeline is often not logged.
+        is_missing = not current.has_begun and not output.is_for_people()
+        for message in current.warning, current.waiting if is_missing else "":
+            if message and message not in self._warnings:
                 self._warnings.add(message)
                 self.warn(message)
 
@@ -345,7 +351,7 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
         finally:
             display.clear()
     display.finish(current)
-    if current.state not in ("running", "completed"):
+    if current.state != "running" and current.label != "passed":
         _explain(current)
     if current.needs_operator:
         return exits.PAUSED
@@ -353,19 +359,17 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
 
 
 def _explain(current: RolloutStatus) -> None:
-    """Print the reason for a pause or a failure to stderr, unless people can read it on stdout."""
+    """Print the reason for the state to stderr, unless people can read it on stdout."""
     if not output.is_for_people() and not output.is_json_chosen():
         warn(f"The rollout was {_state_text(current)}. {_reason(current)}")
 
 
 def _reason(current: RolloutStatus) -> str:
     parts = [current.why or current.waiting]
-    if current.disputed_by:
-        parts.append(f"The tenant is {current.disputed_by}.")
+    if current.decided_by:
+        parts.append(f"Decided by: {', '.join(current.decided_by)}.")
     if current.state == "paused":
         parts.append(f"To continue, run 'waypost rollout resume {current.service}'.")
-        if not current.needs_operator:
-            parts.append(f"Otherwise it is rolled back in {_time_text(current.deadline_left_ms)}.")
     return " ".join(parts)
 
 
@@ -374,7 +378,7 @@ def _row(current: RolloutStatus) -> "list[str | Text]":
     return [
         current.service,
         current.version,
-        styled(_state_text(current), _COLORS.get(current.state, "red")),
+        styled(_state_text(current), _color_of(current)),
         f"{current.step + 1} of {len(current.steps)}" if current.has_begun else "not begun",
         f"{current.shares.get(current.version, 0):g}%",
         output.time_text(current.started_ms),
@@ -388,25 +392,21 @@ def _render(current: RolloutStatus) -> "RenderableType":
     from rich.table import Table
     from rich.text import Text
 
-    color = _COLORS.get(current.state, "red")
+    color = _color_of(current)
     title = styled(f"Rollout of {current.service} {current.version}: ", "bold")
     facts = Table.grid(padding=(0, 2))
     facts.add_row("Steps", _steps_text(current, color))
     shares = ", ".join(f"{name or '(none)'} {share:g}%" for name, share in current.shares.items())
-    facts.add_row("Split", styled(shares, ""))
+    facts.add_row("Shares", styled(shares, ""))
     if current.state == "running" and current.hold_left_ms and current.has_begun:
-        left = min(_BAR_CELLS, round(_BAR_CELLS * current.hold_left_ms / current.hold_ms))
+        left = min(_BAR_CELLS, round(_BAR_CELLS * current.hold_left_ms / current.end_of(0)))
         bar = Text().append("━" * (_BAR_CELLS - left), color).append("─" * left, "dim")
         facts.add_row("Hold", bar.append(f" {_time_text(current.hold_left_ms)} left"))
-    if current.is_active and not current.needs_operator:
-        facts.add_row("Deadline", f"in {_time_text(current.deadline_left_ms)}")
     if current.witnesses:
         facts.add_row("Witnesses", styled(", ".join(current.witnesses), ""))
-    if current.decided_by:
-        facts.add_row("Decided by", styled(", ".join(current.decided_by), ""))
     lines: list[RenderableType] = [title.append(_state_text(current), color), facts]
     if current.new is not None and current.old is not None and current.has_begun:
-        headings = "THIS STEP", "CALLS", "ERRORS", "P50", "P90", "SOURCES"
+        headings = "VERSION", "CALLS", "ERRORS", "P50", "P90", "SOURCES"
         table = Table(*headings, box=None, pad_edge=False)
         table.add_row(styled(current.version, ""), *_cells(current.new))
         table.add_row("old", *_cells(current.old))
@@ -420,8 +420,6 @@ def _steps_text(current: RolloutStatus, color: str) -> "Text":
     texts: list[Text] = []
     for at, step in enumerate(current.steps):
         text = f"{step:g}%"
-        if (held := current.share_at(at)) != step and current.state != "completed":
-            text += f" (held at {held:g}%)"
         is_current = at == current.step and current.has_begun
         texts.append(styled(f"[{text}]", color) if is_current else styled(text, "dim"))
     if not current.has_begun:
@@ -440,5 +438,9 @@ def _cells(figures: VersionFigures) -> list[str]:
     return [f"{figures.requests:,}", errors, *times, sources]
 
 
+def _color_of(current: RolloutStatus) -> str:
+    return "yellow" if current.label == "not measured" else _COLORS.get(current.state, "red")
+
+
 def _state_text(current: RolloutStatus) -> str:
-    return current.state.replace("_", " ")
+    return state_text(current.state, current.label)

@@ -259,7 +259,7 @@ def restore(
         f"{restored.from_cluster}.",
         f"Start it with 'waypost serve --data-dir {data_dir}{named}' and its usual options.",
         "Instances are unconfirmed until their providers return. Splits are as in the snapshot, "
-        "and its running rollouts will be paused, so review them with 'waypost list splits'.",
+        "and its running rollouts will be paused, so review them with 'waypost list rollouts'.",
     )
     if restored.fingerprint:
         echo(f"Clients can connect if their connection string ends in #{restored.fingerprint}.")

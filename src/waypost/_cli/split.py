@@ -18,7 +18,6 @@ from waypost._protocol.preference import resolvable, tiers_of
 from waypost._protocol.routing import (
     RoutingRule,
     Split,
-    rollout_text,
     shares_text,
     split_of,
 )
@@ -47,7 +46,9 @@ def _action(arguments: dict[str, Any]) -> str:
 @click.command(short_help="Split a service's traffic between its versions.")
 @click.argument("name", default="")
 @click.argument("shares", type=_share, nargs=-1, metavar="[VERSION=PERCENT]...")
-@click.option("--remove", is_flag=True, help="Remove the split, so that all versions get calls.")
+@click.option(
+    "--remove", is_flag=True, help="Remove the split, so that calls follow the instances."
+)
 @client_command(_action)
 async def split(
     registry: "waypost.Registry",
@@ -57,7 +58,8 @@ async def split(
 ) -> None:
     """Set or show the percentage of calls that each version of the service NAME receives.
 
-    The percentages must add up to 100, and do not depend on the number of instances.
+    The percentages must add up to 100, and do not depend on the number of instances. A split
+    suspends automatic rollouts, and stays until you remove it or start a rollout.
 
     \b
       waypost split orders 2.14=95 2.15=5
@@ -65,7 +67,7 @@ async def split(
       waypost split orders --remove
 
     \b
-    Exit codes: 0 success, 4 a rollout controls the split.
+    Exit codes: 0 success, 4 a rollout is in progress.
     """
     if remove and (shares or not name):
         raise click.UsageError("--remove takes only a service name. Give NAME and no shares.")
@@ -96,11 +98,8 @@ async def _list(registry: "waypost.Registry") -> None:
     if not output.is_for_people():
         output.print_json(listed)
     elif listed.splits:
-        rows = (
-            (each.service, shares_text(each.shares) or "no split", rollout_text(each))
-            for each in listed.splits
-        )
-        output.print_table(("SERVICE", "SHARES", "ROLLOUT"), rows)
+        rows = ((each.service, shares_text(each.shares)) for each in listed.splits)
+        output.print_table(("SERVICE", "SHARES"), rows)
     else:
         echo("There are no splits.")
     if listed.has_more:
@@ -115,29 +114,18 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
     if not output.is_for_people():
         output.print_json(msgspec.structs.asdict(shown) | {"healthy": healthy})
     elif not splits:
-        echo(f"{name} has no split, so the version of an instance does not affect its calls.")
+        echo(f"{name} has no split. Run 'waypost describe {name}' to see which versions get calls.")
     else:
         rows = (
-            (version or "(none)", _share_text(shown, version), str(healthy[version]))
+            (version or "(none)", f"{shown.shares.get(version, 0):g}%", str(healthy[version]))
             for version in dict.fromkeys([*shown.shares, *sorted(healthy)])
         )
-        notes = list[str]()
-        if not any(shown.shares.values()):
-            exception = " except those with 0%" if shown.shares else ""
-            notes.append(f"Calls go to the instances of all versions{exception}.")
-        if shown.rollout is not None:
-            notes.append(f"Set by the {rollout_text(shown)}")
-        output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows, *notes)
+        output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows)
     if healthy:
         _warn_of_unserved(shown, records)
     else:
         names = [each.shown_service for each in (await registry.services()).services]
         warn(f"The service {name!r} has no instances.{did_you_mean(name, names)}")
-
-
-def _share_text(shown: Split, version: str) -> str:
-    is_limited = version in shown.shares or any(shown.shares.values())
-    return f"{shown.shares.get(version, 0):g}%" if is_limited else "-"
 
 
 async def _records_of(registry: "waypost.Registry", name: str) -> Sequence[Record]:
@@ -155,7 +143,7 @@ def _count_healthy(records: Sequence[Record]) -> Counter[str]:
 
 
 def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
-    rule, healthy = RoutingRule(shown.shares), _count_healthy(records)
+    rule, healthy = RoutingRule(shown.shares, rejected=shown.rejected), _count_healthy(records)
     usable = sorted({record.instance.version for record in resolvable(records, rule)})
     wanted = [version for version, share in shown.shares.items() if share]
     for version in wanted:
@@ -164,11 +152,6 @@ def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
                 f"Version {version!r} has only suspect instances, which keep its share while they "
                 "respond. Check their connection to the registry."
             )
-    if usable and not rule.has_shares and rule.shares.keys() >= set(usable):
-        warn(
-            f"Only versions with a share of 0 have a healthy instance, so calls go to version "
-            f"{_either(usable)}. Start an instance of another version."
-        )
     if unserved := [version for version in wanted if version not in usable]:
         effect = "The other versions receive that share"
         if unserved == wanted:

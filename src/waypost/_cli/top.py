@@ -22,12 +22,12 @@ from waypost._protocol.diagnostics import (
     PastChange,
     PastChanges,
     PastSplit,
+    ServiceDetails,
     ServiceHealth,
     ServiceTraffic,
     TrafficFigures,
 )
-from waypost._protocol.preference import is_intended
-from waypost._protocol.routing import RoutingRule, Split, SplitList
+from waypost._protocol.rollouts import VersionShare
 from waypost._protocol.traffic import ERROR_RATE_HIGH, sources_text
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
@@ -45,8 +45,8 @@ _UNMEASURED: Final = (
     "take 20 s to appear."
 )
 _STRAY_CALLS: Final = (
-    "These versions have no share, but receive calls: {}. If this lasts over a minute, the other "
-    "versions are down, or a caller has an old split. Check the logs of the gateways."
+    "These versions have no share, but receive calls: {}. If this lasts over a minute, a caller "
+    "has an old list of instances. Check the logs of the gateways."
 )
 
 
@@ -74,9 +74,9 @@ async def top(registry: "waypost.Registry", service: str) -> None:
                         traffic = msgspec.json.decode(
                             await core.inspect(request), type=ServiceTraffic
                         )
-                        listed = await core.inspect(Inspect("splits", service))
-                        splits = msgspec.json.decode(listed, type=SplitList).splits
-                        screen = _traffic_screen(service, traffic, *splits)
+                        body = await core.inspect(Inspect("service", service))
+                        versions = msgspec.json.decode(body, type=ServiceDetails).versions
+                        screen = _traffic_screen(service, traffic, versions)
                     else:
                         now = await core.inspect(Inspect("overview", limit=rows))
                         past = await core.inspect(Inspect("history", limit=rows))
@@ -154,7 +154,7 @@ def _color(service: ServiceHealth) -> str:
 
 
 def _traffic_screen(
-    service: str, traffic: ServiceTraffic, split: Split | None = None
+    service: str, traffic: ServiceTraffic, shares: Sequence[VersionShare] = ()
 ) -> RenderableType:
     now = traffic.current
     notes = [styled(f"Traffic to {service} during the last 30 seconds", "bold")]
@@ -166,7 +166,7 @@ def _traffic_screen(
         notes.append(styled("Some data is missing, because it exceeds the limits.", "yellow"))
     if now is None:
         return Group(*notes)
-    if split and (strays := _called_without_share(traffic, split)):
+    if strays := _called_without_share(traffic, shares):
         notes.append(styled(_STRAY_CALLS.format(", ".join(strays)), "yellow"))
     notes.append(styled(_coverage(now), ""))
     if now.statuses:
@@ -200,12 +200,12 @@ def _traffic_screen(
     )
 
 
-def _called_without_share(traffic: ServiceTraffic, split: Split) -> list[str]:
-    rule = RoutingRule(split.shares)
+def _called_without_share(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
+    unused = {each.version for each in versions if not each.share}
     return [
         each.version or "(none)"
         for each in traffic.versions
-        if each.current and each.current.requests and not is_intended(rule, each.version)
+        if each.current and each.current.requests and each.version in unused
     ]
 
 

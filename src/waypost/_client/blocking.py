@@ -424,6 +424,7 @@ class BlockingRegistry:
     pause_rollout = _waits_for(Registry.pause_rollout)
     resume_rollout = _waits_for(Registry.resume_rollout)
     abort_rollout = _waits_for(Registry.abort_rollout)
+    promote_rollout = _waits_for(Registry.promote_rollout)
 
     # Discovering services
 

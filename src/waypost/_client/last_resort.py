@@ -40,7 +40,7 @@ from waypost._client.host_names import HostNames, connect_to_any
 from waypost._client.view import WHY_MISSED, View
 from waypost._protocol import wire
 from waypost._protocol.health_checks import WHY_MACHINE_DEAD
-from waypost._protocol.preference import Preference, is_intended
+from waypost._protocol.preference import Preference
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed, with_mark, without_mark
@@ -393,8 +393,8 @@ def _lacking(records: Sequence[Record], rule: RoutingRule | None, query: Query) 
     if rule is None or query.version:
         return set() if any(map(is_pickable, records)) else {""}
     healthy = {record.instance.version for record in records if is_pickable(record)}
-    if not rule.has_shares:
-        return set() if any(is_intended(rule, version) for version in healthy) else {""}
+    if not rule.shares:
+        return set() if any(map(rule.accepts, healthy)) else {""}
     return {version for version, share in rule.shares.items() if share} - healthy
 
 

@@ -60,7 +60,7 @@ from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
-from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan, validate_values
+from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
 from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
 from waypost._protocol.unconfirmed import is_awaited
@@ -438,7 +438,7 @@ class Registry:
         Raises:
             Invalid: An argument is invalid.
             Denied: The token may not operate this service.
-            Rejected: A rollout controls the split.
+            Rejected: A rollout is in progress.
             Unavailable: The registry did not respond in time.
         """
         validate_types(shares=shares)
@@ -456,7 +456,7 @@ class Registry:
         Raises:
             Invalid: The service name is malformed.
             Denied: The token may not operate this service.
-            Rejected: A rollout controls the split.
+            Rejected: A rollout is in progress.
             Unavailable: The registry did not respond in time.
         """
         command = SetRouting(service, None)
@@ -487,18 +487,18 @@ class Registry:
         *,
         steps: Sequence[float] | None = None,
         hold: float | None = None,
-        instances: int | None = None,
         max_error_increase: float | None = None,
         max_slowdown: float | None = None,
         warm_up: float | None = None,
         stall_timeout: float | None = None,
         deadline: float | None = None,
+        require_evidence: bool | None = None,
         on_failure: RolloutFailureAction | None = None,
         witnesses: Sequence[str] | None = None,
         check_url: str | None = None,
         notify_url: str | None = None,
     ) -> RolloutStatus:
-        """Start moving a service's calls to a new version, in steps.
+        """Make a version a canary, before or after it starts. This removes any split.
 
         The registry runs the rollout, so it outlives this client. Repeating the call during the
         rollout has no effect. Durations are in seconds. An argument that is None has the value of
@@ -507,16 +507,15 @@ class Registry:
         Args:
             service: The service name.
             version: The new version.
-            steps: The increasing shares of the new version, in percent. 100 is held at 95 first.
-            hold: How long the new version must be healthy and observed in each step.
-            instances: The healthy instances that the new version needs for all calls. A step needs
-                its share of them. Defaults to the old version's number of instances.
+            steps: The increasing limits for the canary's share of the calls, in percent.
+            hold: How long the canary must have a healthy instance in each step.
             max_error_increase: The percentage points by which the error rate may exceed 1.25 times
                 the old version's.
             max_slowdown: The factor by which the latency may exceed the old version's.
             warm_up: How long the latency of each new instance is ignored.
-            stall_timeout: How long the new version may lack a healthy instance or reported calls.
-            deadline: The time limit. Defaults to about an hour more than the holds and the warm-up.
+            stall_timeout: How long a canary that has registered may lack a healthy instance.
+            deadline: How long a canary may run to get enough calls, if its holds end sooner.
+            require_evidence: Whether a canary without enough calls fails.
             on_failure: Whether a failure returns the calls to the old version, or only pauses.
             witnesses: The only consumers whose reports count: identities, or "@RULE" for a trust
                 rule.
@@ -524,18 +523,17 @@ class Registry:
             notify_url: A webhook that receives each change of the step or the state.
 
         Returns:
-            The first status. Its ``warning`` names a problem that would fail the rollout.
+            The first status. Its ``warning`` says if the version may not be measured.
 
         Raises:
             Invalid: An argument is invalid.
             Denied: The token may not operate this service.
-            Rejected: Another rollout is in progress, or there is no old version.
             Unavailable: The registry did not respond in time.
         """
         validate_types(version=version)
         values: dict[str, Any] = {
             "steps": steps,
-            "instances": instances,
+            "require_evidence": require_evidence,
             "max_error_increase": max_error_increase,
             "max_slowdown": max_slowdown,
             "on_failure": on_failure,
@@ -544,15 +542,18 @@ class Registry:
             "notify_url": notify_url,
         }
         given = {name: value for name, value in values.items() if value is not None}
-        durations = {"hold": hold, "warm_up": warm_up, "stall_timeout": stall_timeout}
+        durations = {
+            "hold": hold,
+            "warm_up": warm_up,
+            "stall_timeout": stall_timeout,
+            "deadline": deadline,
+        }
         for name, seconds in durations.items():
             if seconds is not None:
                 given[f"{name}_ms"] = validate_duration_ms(name, seconds)
-        if deadline is not None:  # In a plan, 0 stands for the default.
-            given["deadline_ms"] = validate_duration_ms("deadline", deadline) or 1
         omitted = tuple(name for name in RolloutPlan.__struct_fields__ if name not in given)
         try:
-            validate_values(plan := RolloutPlan(**given))
+            validate_plan(plan := RolloutPlan(**given))
             return await self._core.rollout(
                 RolloutRequest(service, "start", version, plan, omitted)
             )
@@ -560,7 +561,7 @@ class Registry:
             raise Invalid(error.message, field=error.field.removesuffix("_ms")) from None
 
     async def wait_for_rollout(self, rollout: RolloutStatus | ServiceName) -> RolloutStatus:
-        """Wait until a rollout has ended, which its deadline ensures.
+        """Wait until a rollout has ended.
 
         With ``on_failure="pause"``, a pause also ends the wait, because only an operator can end
         such a rollout. The wait continues through an outage of the registry of up to five minutes.
@@ -613,7 +614,7 @@ class Registry:
         return msgspec.json.decode(listed, type=RolloutList)
 
     async def pause_rollout(self, service: ServiceName) -> RolloutStatus:
-        """Keep a rollout at its current step. Its limits and its deadline still apply.
+        """Keep a rollout at its current step. A fault still rejects the version.
 
         Args:
             service: The service name.
@@ -631,7 +632,7 @@ class Registry:
         return await self._core.rollout(RolloutRequest(service, "pause"))
 
     async def resume_rollout(self, service: ServiceName) -> RolloutStatus:
-        """Continue a paused rollout, with a new hold and a new deadline.
+        """Continue a paused rollout, with a new hold and new evidence.
 
         Args:
             service: The service name.
@@ -649,7 +650,7 @@ class Registry:
         return await self._core.rollout(RolloutRequest(service, "resume"))
 
     async def abort_rollout(self, service: ServiceName) -> RolloutStatus:
-        """End a rollout, and return the calls to the old version.
+        """End a rollout, and reject its version.
 
         Args:
             service: The service name.
@@ -665,6 +666,26 @@ class Registry:
             Unavailable: The registry did not respond in time.
         """
         return await self._core.rollout(RolloutRequest(service, "abort"))
+
+    async def promote_rollout(self, service: ServiceName, version: str = "") -> RolloutStatus:
+        """Accept a version at once, even if it was rejected or has not started.
+
+        Args:
+            service: The service name.
+            version: The version to accept. Defaults to that of the latest rollout.
+
+        Returns:
+            The status of the rollout afterward.
+
+        Raises:
+            Invalid: The service name or the version is malformed.
+            Denied: The token may not operate this service.
+            UnknownRollout: No version was given, and the service has no rollout.
+            Rejected: Another version is being rolled out.
+            Unavailable: The registry did not respond in time.
+        """
+        validate_types(version=version)
+        return await self._core.rollout(RolloutRequest(service, "promote", version))
 
     def _own_service(self, service: ServiceName, id: str) -> ServiceName:
         """Add this process's lane to a name, if the client has registered the instance there."""

@@ -109,11 +109,12 @@ class Override(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
 
 
 class SetRouting(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
-    """Replace a service's routing rule, or remove it if ``rule`` is None.
+    """Change a service's routing rule.
 
-    The command is rejected unless the stored rule has the revision ``cas``. A value of 0 requires
-    that no rule exists, and None disables the check. Without ``cas``, the command may not discard
-    an active rollout. The command returns 1, or 0 if there was no rule to remove.
+    With ``cas``, the command replaces the whole rule if the stored one has that revision. A value
+    of 0 requires that no rule exists. Without ``cas``, it sets only the split, or removes the split
+    if ``rule`` is None, and is rejected during a rollout. The command returns 1, or 0 if there was
+    nothing to remove.
     """
 
     service: ServiceName

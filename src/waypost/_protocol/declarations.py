@@ -33,7 +33,7 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
     rollout: RolloutPlan | None = None
     """The plan for the service's rollouts, or None for the default plan."""
     automatic: bool = False
-    """Whether a new version gets no calls when it appears, and is then rolled out."""
+    """Whether a new version that starts beside another one is a canary."""
     source: str = ""
     """The name of the declaration's ``EntrySource``, for display."""
     variables: dict[str, str] = {}

@@ -7,6 +7,7 @@ import msgspec
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.rollouts import VersionShare
 from waypost._protocol.routing import RoutingRule, Split, SplitEvent
 from waypost._protocol.traffic import ERROR_RATE_HIGH, OVERDUE_S, TrafficSource
 from waypost._protocol.wire import NodeStatus
@@ -71,10 +72,8 @@ class PastSplit(msgspec.Struct, frozen=True):
     event: SplitEvent
     """The state of the rollout, or one of the following.
 
-    ``split``: an operator set or removed the shares. ``waiting``: a rollout has no share yet,
-    because it lacks instances. ``returning``: an old version that had shrunk has regained calls
-    or instances. ``cleanup``: the shares of an ended rollout were removed for other versions.
-    ``held``: a version was deployed, but gets neither calls nor an automatic rollout.
+    ``split``: the split or the rejected versions have changed without a rollout. ``waiting``: a
+    rollout has started, but its version has not registered.
     """
     why: str
     """A description of the rollout's step and state, or "" if an operator set the shares."""
@@ -278,6 +277,8 @@ class ServiceDetails(msgspec.Struct, frozen=True):
     problems: list[NodeProblem]
     may_inspect: bool
     """Whether the client may see who calls the service, and who has changed it."""
+    versions: list[VersionShare]
+    """The running versions, each with its share of the calls."""
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):
@@ -325,7 +326,7 @@ class Overview(msgspec.Struct, frozen=True):
     failures: dict[str, Failure] = {}
     """One unhealthy instance of each listed service that has any."""
     splits: dict[str, Split] = {}
-    """The split of each listed service that has one."""
+    """The split and the latest rollout of each listed service that has either."""
     with_bad_calls: int | None = None
     """The number of matching services that fail 1% of their attempts, or hang.
 

@@ -1,17 +1,17 @@
 """The order in which every consumer and API prefers the instances of a service.
 
-1. The healthy instances of the version that the split has chosen.
+1. The healthy instances of the version that the shares have chosen. Versions have shares under a
+   split, and while one of them is a canary.
 2. The suspect instances of that version, which may only have lost the registry. In the Python
    client, they include the expired instances, and exclude those that do not respond.
 3. The other versions with a share.
-4. The versions that the split does not list.
-5. The versions that the split lists with a share of 0, as it does after a rollback.
-6. The unconfirmed instances of a restored registry, which keep this order among themselves.
+4. The versions that no split lists.
+5. The versions that a split lists with a share of 0.
+6. The rejected versions, unless a split gives them a share.
+7. The unconfirmed instances of a restored registry, which keep this order among themselves.
 
-In steps 4 and 5, healthy instances precede suspect ones too. Without a split, all versions are
-unlisted, so suspect instances are used only if the whole service has no healthy instance. A
-rollout can leave a split in which no version has a share. Such a split only names the versions of
-step 5, and all others are used as without a split.
+In steps 4 to 6, healthy instances precede suspect ones too. Usually all versions are unlisted, so
+suspect instances are used only if the whole service has no healthy instance.
 
 A usable instance is a *spare* while a version in a better tier is usable. Lookups show a spare as
 unusable, because many clients know neither splits nor weights.
@@ -26,8 +26,9 @@ from waypost.model import Record, is_resolvable
 
 SHARED: Final = 0
 UNLISTED: Final = 1
-ROLLED_BACK: Final = 2
-WHY_SPARE: Final = "its version has no share of the split"
+EXCLUDED: Final = 2
+REJECTED: Final = 3
+WHY_SPARE: Final = "its version was rejected, or has no share of the split"
 
 Claim = tuple[str, bool, bool]
 """An instance's version, whether the instance is suspect, and whether it is unconfirmed."""
@@ -40,13 +41,20 @@ def claim_of(record: Record) -> Claim:
 
 def tier_of(rule: RoutingRule | None, version: str) -> int:
     """Return a version's place in the order. A lower tier is better."""
-    share = None if rule is None else rule.shares.get(version)
-    return UNLISTED if share is None else SHARED if share else ROLLED_BACK
+    if rule is None:
+        return UNLISTED
+    if rule.shares.get(version):
+        return SHARED
+    if version in rule.rejected:
+        return REJECTED
+    if rule.canary:
+        return SHARED
+    return EXCLUDED if version in rule.shares else UNLISTED
 
 
 def is_intended(rule: RoutingRule | None, version: str) -> bool:
     """Return True if a version is meant to receive calls, and is not only a fallback."""
-    return tier_of(rule, version) == (SHARED if rule and rule.has_shares else UNLISTED)
+    return tier_of(rule, version) == (SHARED if rule and (rule.shares or rule.canary) else UNLISTED)
 
 
 def tiers_of(rule: RoutingRule | None, versions: Iterable[str]) -> list[list[str]]:
@@ -66,7 +74,7 @@ class Preference:
         self._rule = rule
         self._healthy: set[str] = set()
         """The versions that have a healthy instance."""
-        self._best = True, ROLLED_BACK, True
+        self._best = True, REJECTED, True
         """Whether the best instance is unconfirmed, its tier, and whether it is suspect."""
         for record in records:
             self.add(record)

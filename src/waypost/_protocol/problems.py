@@ -30,7 +30,7 @@ KINDS: Final = (
     "RolloutRolledBack",
     "RolloutPaused",
     "RolloutStuck",
-    "RolloutHeld",
+    "InstancesUnused",
     "LeasesExpiring",
     "EvictionPaused",
     "AgentDown",

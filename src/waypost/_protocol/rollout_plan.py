@@ -12,13 +12,6 @@ from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_M
 
 DURATION_MS_MAX: Final = 30 * 86_400_000
 """The longest duration in a plan. A longer one is more likely a mistake in the unit."""
-SPARE_MS: Final = 3_600_000
-"""The time that the default deadline allows beyond the holds.
-
-At two calls per second, a step of 1% needs 42 minutes for its calls.
-"""
-LAST_HELD_SHARE: Final = 95.0
-"""The share at which a step of 100 is held, which leaves enough calls for a comparison."""
 
 RolloutFailureAction = Literal["rollback", "pause"]
 """The reaction to a rollout that fails."""
@@ -34,17 +27,12 @@ _Tenant = Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX)]
 class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The steps and the limits of a rollout. The defaults suit most services."""
 
-    # The first step is small, so a bad version does little harm.
-    steps: _Steps = (1.0, 10.0, 50.0, 100.0)
-    """The increasing shares of the new version, in percent. A step of 100 is held at 95 first."""
-    # At 200 calls per second, the first step then sees 240 calls.
-    hold_ms: _Duration = 120_000
-    """How long the new version must be healthy and observed in each step, in milliseconds."""
-    instances: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
-    """The healthy instances that the new version needs for all calls. A step needs its share.
-
-    The value 0 stands for the old version's initial number of instances.
-    """
+    # A small first step limits the harm, and a large last step tests even a quiet service.
+    steps: _Steps = (5.0, 25.0, 50.0)
+    """The increasing limits for the canary's share of the calls, in percent."""
+    # Three steps then end within three minutes. Nomad waits five by default, and Kubernetes ten.
+    hold_ms: _Duration = 55_000
+    """How long the canary must have a healthy instance in each step, in milliseconds."""
     # A few rare errors should never matter.
     max_error_increase: Annotated[float, Meta(gt=0, le=100)] = 0.1
     """The percentage points by which the error rate may exceed 1.25 times the old version's."""
@@ -56,14 +44,13 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     In any case, an instance may be three times as slow for its first 100 calls.
     """
-    # With the time for a report and a decision, the calls return within a minute.
-    stall_timeout_ms: Annotated[int, Meta(ge=1_000, le=DURATION_MS_MAX)] = 50_000
-    """How long the new version may lack a healthy instance or reported calls, in milliseconds."""
+    # Even a large JVM or model server starts within five minutes.
+    stall_timeout_ms: Annotated[int, Meta(ge=1_000, le=DURATION_MS_MAX)] = 300_000
+    """How long a canary that has registered may lack a healthy instance, in milliseconds."""
     deadline_ms: _Duration = 0
-    """The time within which the rollout must complete, in milliseconds.
-
-    The value 0 stands for one hour more than the holds and the warm-up take.
-    """
+    """How long a canary may run to get enough calls, in milliseconds, if its holds end sooner."""
+    require_evidence: bool = False
+    """Whether a canary without enough calls fails, instead of being accepted as not measured."""
     on_failure: RolloutFailureAction = "rollback"
     """Whether a rollout that fails returns the calls to the old version, or only pauses."""
     witnesses: Annotated[tuple[_Tenant, ...], Meta(max_length=RULE_ITEMS_MAX)] = ()
@@ -73,22 +60,16 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
     notify_url: _Url = ""
     """A webhook that receives each change of the step or the state, or ""."""
 
-    @property
-    def allowed_ms(self) -> int:
-        """The time from the start, or from a resumption, until the deadline."""
-        return self.deadline_ms or _shortest_ms(self) + self.stall_timeout_ms + SPARE_MS
-
-    def share_at(self, step: int) -> float:
-        """Return the share at which a step is held.
+    def end_of(self, step: int) -> int:
+        """Return the time for which a canary must have been healthy at the end of a step.
 
         Args:
             step: The index of the step.
 
         Returns:
-            The share in percent.
+            The time in milliseconds, which includes the warm-up and the earlier steps.
         """
-        share = self.steps[step]
-        return max(LAST_HELD_SHARE, *self.steps[:step]) if share == 100 else share
+        return self.warm_up_ms + (step + 1) * self.hold_ms
 
     def anonymous(self) -> Self:
         """Return the plan without the names and URLs that only operators may see."""
@@ -98,12 +79,12 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
 _RANGES: Final = {
     "steps": f"The steps must be a list of 1 to {RULE_ITEMS_MAX} percentages from 0.01 to 100.",
     "hold_ms": "The hold must be from 0 s to 30 days.",
-    "instances": "The number of instances must be an integer of at most 1,000,000.",
     "max_error_increase": "The error increase must be above 0 and at most 100 percentage points.",
     "max_slowdown": "The slowdown must be a factor above 1 and at most 1,000.",
     "warm_up_ms": "The warm-up must be from 0 s to 30 days.",
     "stall_timeout_ms": "The stall timeout must be from 1 s to 30 days.",
     "deadline_ms": "The deadline must be at most 30 days after the start.",
+    "require_evidence": "The option to require evidence must be true or false.",
     "on_failure": "The action on failure must be 'rollback' or 'pause'.",
     "witnesses": f"The witnesses must be a list of at most {RULE_ITEMS_MAX} names, each with 1 to "
     f"{TEXT_CHARS_MAX} characters.",
@@ -113,8 +94,8 @@ _RANGES: Final = {
 """The valid values of each field, in words that fit the commands as well as the APIs."""
 
 
-def validate_values(plan: RolloutPlan) -> None:
-    """Raise ``Invalid`` if a plan has a value that is wrong, whatever the other values are."""
+def validate_plan(plan: RolloutPlan) -> None:
+    """Raise ``Invalid`` if a plan has a value out of range."""
     for field in msgspec.structs.fields(RolloutPlan):
         try:
             msgspec.convert(getattr(plan, field.name), field.type)
@@ -122,24 +103,8 @@ def validate_values(plan: RolloutPlan) -> None:
             raise Invalid(
                 f"{_RANGES[field.name]} Change the value, or use the default.", field=field.name
             ) from None
-    if plan.steps[0] == 100 or any(earlier >= later for earlier, later in pairwise(plan.steps)):
+    if any(earlier >= later for earlier, later in pairwise(plan.steps)):
         raise Invalid(
-            "The steps must be increasing percentages, and the first must be below 100. "
-            "Use steps such as 1, 10, 50 and 100.",
+            "The steps must be increasing percentages. Use steps such as 5, 25 and 50.",
             field="steps",
         )
-
-
-def validate_plan(plan: RolloutPlan) -> None:
-    """Raise ``Invalid`` if a plan has a value out of range, or cannot complete in time."""
-    validate_values(plan)
-    if plan.allowed_ms <= _shortest_ms(plan):
-        raise Invalid(
-            f"The holds and the warm-up take {_shortest_ms(plan) / 1000:g} s, which does not fit "
-            "within the deadline. Allow more time, or shorten the hold.",
-            field="deadline_ms",
-        )
-
-
-def _shortest_ms(plan: RolloutPlan) -> int:
-    return len(plan.steps) * plan.hold_ms + plan.warm_up_ms

@@ -6,26 +6,27 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import ACTIVE_STATES, RolloutState
+from waypost._protocol.routing import ACTIVE_STATES, RolloutLabel, RolloutState, Verdict
 from waypost._protocol.traffic import TrafficSource
 from waypost.model import ServiceName
 
-RolloutAction = Literal["status", "start", "pause", "resume", "abort"]
+RolloutAction = Literal["status", "start", "pause", "resume", "abort", "promote"]
 
 
 class RolloutRequest(msgspec.Struct, frozen=True, array_like=True):
-    """An action on the rollout of a service. Only "start" uses the fields after ``action``."""
+    """An action on the rollout of a service."""
 
     service: ServiceName
     action: RolloutAction
     version: str = ""
+    """The version to start or to promote. "promote" defaults to that of the latest rollout."""
     plan: RolloutPlan = RolloutPlan()
     omitted: tuple[str, ...] = ()
     """The fields of ``plan`` whose values come from the service's declaration instead."""
 
 
 class VersionFigures(msgspec.Struct, frozen=True):
-    """The calls to a version during the current step of a rollout.
+    """The calls to a version during a rollout.
 
     Attributes:
         requests: The number of attempts, including retries.
@@ -55,20 +56,18 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
     Attributes:
         service: The service name.
         version: The version that is being rolled out.
-        state: "running", "paused", "completed", "rolled_back" or "aborted".
+        state: "running", "paused", "completed", "rolled_back", "aborted" or "canceled".
+        label: If the rollout has completed: "passed", "not measured" or "promoted".
         why: The reason for the state, or "" while the rollout is running. A verdict also lists
             the figures that were compared, and those that could not be seen.
         waiting: The reason why a running rollout cannot take its next step, or "".
         warning: A problem that needs an operator's attention, and its fix, or "".
         step: The index of the current or last step.
-        has_begun: False if step 0 has not begun, because the version lacks instances.
-        shares: The current percentage of each version.
+        has_begun: False if step 0 has not begun, because the version has not registered.
+        shares: The current percentage of the calls for this version and each running one.
         started_ms: The cluster time at which the rollout started, in milliseconds.
         hold_left_ms: The rest of the hold time in the current step.
-        deadline_left_ms: The time until the deadline, or 0 after the rollout has ended.
-        instances_needed: The number of healthy instances that the rollout is waiting for, or 0.
-        disputed_by: The tenant whose contradicted reports have paused the rollout.
-        decided_by: The witnesses whose reports have led to the current step or state.
+        decided_by: The witnesses whose reports have led to the verdict.
         new: The calls to the new version, or None after the rollout has ended.
         old: The calls to the old versions, or None after the rollout has ended.
     """
@@ -76,6 +75,7 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
     service: ServiceName
     version: str
     state: RolloutState
+    label: RolloutLabel = ""
     why: str
     waiting: str = ""
     warning: str = ""
@@ -84,9 +84,6 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
     shares: dict[str, float]
     started_ms: int
     hold_left_ms: int
-    deadline_left_ms: int = 0
-    instances_needed: int = 0
-    disputed_by: str = ""
     decided_by: tuple[str, ...] = ()
     new: VersionFigures | None = None
     old: VersionFigures | None = None
@@ -98,12 +95,27 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
 
     @property
     def needs_operator(self) -> bool:
-        """Whether the rollout is paused, and not even its deadline will end it."""
+        """Whether the rollout is paused, and not even a fault would end it."""
         return self.state == "paused" and self.on_failure == "pause"
 
     def anonymous(self) -> Self:
         """Return the status without the names and URLs that only operators may see."""
-        return replace(super().anonymous(), disputed_by="", decided_by=())
+        return replace(super().anonymous(), decided_by=())
+
+
+class VersionShare(msgspec.Struct, frozen=True):
+    """The calls that one running version gets, and the reason."""
+
+    version: str
+    """The version, or "" for the instances without one."""
+    verdict: Verdict
+    """Whether the version is accepted, is a canary or is rejected."""
+    healthy: int
+    """The number of healthy instances."""
+    share: float
+    """The percentage of the calls, if all instances have the same weight, zone and speed."""
+    why: str
+    """The reason for the share."""
 
 
 class RolloutList(msgspec.Struct, frozen=True):

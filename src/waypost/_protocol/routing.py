@@ -1,11 +1,12 @@
-"""A service's routing rule, which splits its traffic between versions, and the rule's rollout.
+"""A service's routing rule, which decides how the versions of the service share its calls.
 
-A service has at most one rule. The rule is replicated state, and its shares do not depend on the
-number of instances. A rollout is part of the rule, so a single write changes both.
+A service has at most one rule, which is replicated state. Without one, calls follow the instances.
+A rule makes three exceptions: an operator's split, a canary, and the rejected versions. A split and
+a canary never exist together.
 """
 
-from collections.abc import Collection
-from typing import Final, Literal
+from collections.abc import Collection, Mapping
+from typing import Any, Final, Literal, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -19,148 +20,164 @@ from waypost.model._limits import RULE_ITEMS_MAX, TEXT_CHARS_MAX
 _SUM_TOLERANCE: Final = 0.011
 """How far the sum of the shares may be from 100, so that three shares of 33.33 are valid."""
 
-RolloutState = Literal["running", "paused", "completed", "rolled_back", "aborted"]
-"""The state of a rollout. The last three states are final."""
+RolloutState = Literal["running", "paused", "completed", "rolled_back", "aborted", "canceled"]
+"""The state of a rollout. The last four states are final.
+
+"completed" accepts the version, and "rolled_back" and "aborted" reject it. "canceled" gives no
+verdict, because the version no longer ran.
+"""
 ACTIVE_STATES: Final = ("running", "paused")
-SplitEvent = Literal[RolloutState, "split", "waiting", "returning", "cleanup", "held"]
+RolloutLabel = Literal["", "passed", "not measured", "promoted"]
+"""The reason why a completed rollout has accepted its version, or "" in any other state."""
+Verdict = Literal["accepted", "canary", "rejected"]
+SplitEvent = Literal[RolloutState, "split", "waiting"]
 """A kind of change to a rule. See ``PastSplit.event``."""
 
 
 class Rollout(msgspec.Struct, frozen=True):
-    """The plan and the progress of a gradual move to one version."""
+    """The plan and the progress of one canary."""
 
     version: str
     """The version that is being rolled out."""
-    baseline: dict[str, float]
-    """The shares of the old versions among themselves, in percent. A rollback restores them."""
+    limit: float = 0
+    """The highest percentage of the calls that the canary may get, or 0 until it registers."""
     plan: RolloutPlan = RolloutPlan()
     """The steps and the limits."""
     step: int = 0
     """The index of the current or last step."""
-    has_begun: bool = True
-    """False if step 0 has not begun, because the version lacks instances. It then has no share."""
     state: RolloutState = "running"
     """Whether the rollout is running, is paused, or how it has ended."""
+    label: RolloutLabel = ""
+    """If the rollout has completed: "passed", "not measured" or "promoted"."""
     why: str = ""
     """The reason for the state, or "" while the rollout is running."""
-    warning: str = ""
-    """A problem that was found when the rollout started or ended, and its fix."""
+    has_failed: bool = False
+    """Whether a fault has paused the rollout, or has rolled it back."""
     since_ms: int = 0
     """The cluster time at which the step or the state last changed."""
     started_ms: int = 0
     """The cluster time at which the rollout started, which distinguishes it from later ones."""
-    ends_ms: int = 0
-    """The cluster time of the deadline."""
-    old_instances: int = 1
-    """The number of usable instances that the old versions had when the rollout started."""
-    callers: tuple[str, ...] = ()
-    """The tenants that were calling the service before the rollout started."""
-    overruled: tuple[str, ...] = ()
-    """The tenants whose reports an operator has excluded by resuming the rollout."""
-    disputed_by: str = ""
-    """The tenant whose contradicted reports have paused the rollout, if any."""
+    resumptions: int = 0
+    """The number of times that the rollout was resumed. Each time discards the evidence."""
+    old_instances: int = 0
+    """The number of usable instances that the accepted versions had when the canary began."""
+    callers: tuple[str, ...] | None = None
+    """The tenants that had called the service by then, or None if they are not known or shown."""
     decided_by: tuple[str, ...] = ()
-    """The witnesses whose reports have led to the current step or state."""
-    is_adjusted: bool = False
-    """Whether the registry has changed the shares or the warning since the rollout ended."""
+    """The witnesses whose reports have led to the verdict."""
     origin: str = ""
     """The host that started the rollout, which limits the addresses of its webhooks."""
 
     @property
     def is_active(self) -> bool:
-        """Whether the rollout has not ended, so that the versions are still being compared."""
+        """Whether the rollout has not ended."""
         return self.state in ACTIVE_STATES
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the first step has begun, because the version has registered."""
+        return self.limit > 0
 
 
 class RoutingRule(msgspec.Struct, frozen=True):
-    """The share of a service's calls that each version receives."""
+    """The split, the latest rollout and the verdicts of one service."""
 
-    shares: dict[str, float]
-    """The percentage for each version. They add up to 100, and an unlisted version has 0.
-
-    After a rollout, only shares of 0 may be left. The unlisted versions then receive the calls.
-    """
+    shares: dict[str, float] = {}
+    """The percentages of an operator's split, which add up to 100. Empty if there is no split."""
     rollout: Rollout | None = None
-    """The rollout that set the shares, or None if an operator set them."""
+    """The latest rollout."""
     revision: Revision = 0
     """The revision at which the rule was stored."""
-    held: tuple[str, ...] = ()
-    """The versions that were deployed, but get neither calls nor an automatic rollout."""
+    rejected: tuple[str, ...] = ()
+    """The latest rejected versions, oldest first."""
+    accepted: tuple[str, ...] = ()
+    """The latest accepted versions, oldest first. They need no canary if they start again."""
+    is_remote: bool = False
+    """Whether the rule belongs to another site, whose rollout gets no reports from this one."""
 
-    def for_history(self) -> "RoutingRule":
-        """Return the rule without the URLs, which may hold secrets, the callers and the origin."""
+    @property
+    def active_rollout(self) -> Rollout | None:
+        return self.rollout if self.rollout is not None and self.rollout.is_active else None
+
+    @property
+    def canary(self) -> str | None:
+        """The version of the active rollout, once it has registered."""
+        rollout = self.active_rollout
+        return rollout.version if rollout is not None and rollout.has_begun else None
+
+    def verdict_on(self, version: str) -> Verdict:
+        """Return the verdict on a registered version."""
+        if (rollout := self.active_rollout) is not None and rollout.version == version:
+            return "canary"
+        return "rejected" if version in self.rejected else "accepted"
+
+    def accepts(self, version: str) -> bool:
+        return self.verdict_on(version) == "accepted"
+
+    def shares_among(self, instances: Mapping[str, int]) -> dict[str, float]:
+        """Return each version's fraction of the calls under a split or beside a canary.
+
+        Args:
+            instances: The number of usable instances of each version that has any.
+
+        Returns:
+            The positive fractions by version. If the result is empty, the calls follow the
+            instances in the best tier of ``preference``.
+        """
+        if (canary := self.canary) is None:
+            return _scaled({v: n for v, n in self.shares.items() if n and v in instances}, 1)
+        shares = _scaled({v: n for v, n in instances.items() if v not in self.rejected}, 1)
+        assert self.rollout is not None
+        limit = self.rollout.limit / 100
+        if len(shares) == 1 or shares.get(canary, 0) <= limit:
+            return shares
+        del shares[canary]
+        return _scaled(shares, 1 - limit) | {canary: limit}
+
+    @property
+    def effect(self) -> tuple[object, ...]:
+        """A hashable value that is equal for two rules only if they route calls alike."""
+        limit = self.rollout.limit if self.rollout and self.canary else 0
+        return frozenset(self.shares.items()), self.canary, limit, self.rejected
+
+    def with_rollout(self, **changes: Any) -> Self:
+        """Return the rule with some fields of its rollout changed."""
+        assert self.rollout is not None
+        return replace(self, rollout=replace(self.rollout, **changes))
+
+    def for_history(self) -> Self:
+        """Return the rule without the URLs, which may hold secrets, and without bookkeeping."""
+        rule = replace(self, accepted=())
         if self.rollout is None:
-            return self
+            return rule
         plan = replace(self.rollout.plan, check_url="", notify_url="")
-        return replace(self, rollout=replace(self.rollout, plan=plan, callers=(), origin=""))
+        return rule.with_rollout(plan=plan, callers=None, origin="")
 
-    def anonymous(self) -> "RoutingRule":
+    def anonymous(self) -> Self:
         """Return the rule without the names and URLs that only operators may see."""
         if self.rollout is None:
             return self
-        rollout = replace(self.rollout, callers=(), overruled=(), disputed_by="", decided_by=())
-        return replace(self, rollout=replace(rollout, plan=rollout.plan.anonymous(), origin=""))
+        return self.for_history().with_rollout(plan=self.rollout.plan.anonymous(), decided_by=())
 
-    @property
-    def has_shares(self) -> bool:
-        """Whether any version has a share. Otherwise, the unlisted versions receive the calls."""
-        return any(self.shares.values())
 
-    @property
-    def versions_in_use(self) -> set[str]:
-        """The versions that have a share or an active rollout."""
-        versions = {version for version, share in self.shares.items() if share}
-        rollout = self.rollout
-        return versions | {rollout.version} if rollout and rollout.is_active else versions
-
-    @property
-    def shielded_tenant(self) -> str:
-        """The tenant whose consumers follow ``shielded`` instead of this rule, or ""."""
-        rollout = self.rollout
-        return rollout.disputed_by if rollout is not None and rollout.state == "paused" else ""
-
-    def shielded(self) -> "RoutingRule":
-        """Return the rule for ``shielded_tenant``, which has the shares of a rollback."""
-        if self.rollout is None or not self.shielded_tenant:
-            return self
-        unused = {version: 0.0 for version, share in self.shares.items() if not share}
-        return replace(self, shares=unused | self.rollout.baseline | {self.rollout.version: 0.0})
-
-    def shares_among(self, available: Collection[str]) -> dict[str, float]:
-        """Return each version's fraction of the calls, given the versions that can serve them.
-
-        The share of an unavailable version goes to the others in proportion.
-
-        Args:
-            available: The versions that have a usable instance.
-
-        Returns:
-            The fractions by version. The result is empty if no version with a share is available.
-            Calls then go to the next tier of ``preference``, as any instance is better than none.
-        """
-        shares = {
-            version: share
-            for version, share in self.shares.items()
-            if share and version in available
-        }
-        total = sum(shares.values())
-        return {version: share / total for version, share in shares.items()}
+def _scaled(values: Mapping[str, float], total: float) -> dict[str, float]:
+    current = sum(values.values())
+    return {version: total * value / current for version, value in values.items()}
 
 
 class Split(msgspec.Struct, frozen=True):
-    """The share of a service's calls that each version receives."""
+    """The shares of a service's calls that an operator has given to its versions."""
 
     service: ServiceName
     """The name of the service."""
     shares: dict[str, float]
-    """The percentage for each version, or an empty dict if the service has no split.
-
-    If all percentages are 0, the unlisted versions receive the calls.
-    """
+    """The percentage for each version, or an empty dict if the service has no split."""
     rollout: Rollout | None
-    """The rollout that set the shares, or None if an operator set them."""
+    """The service's latest rollout. In the history, it is None unless the rollout has changed."""
     revision: Revision
-    """The revision at which the split was stored, or 0 if the service has no split."""
+    """The revision at which the split or the rollout last changed, or 0 if there is neither."""
+    rejected: tuple[str, ...] = ()
+    """The last ten versions that rollouts have rejected, oldest first."""
 
 
 class SplitList(msgspec.Struct, frozen=True):
@@ -174,9 +191,9 @@ class SplitList(msgspec.Struct, frozen=True):
 
 def split_of(service: ServiceName, rule: RoutingRule | None, *, with_names: bool = False) -> Split:
     """Return a service's rule as the APIs show it, by default without the names of tenants."""
-    rule = rule or RoutingRule({})
+    rule = rule or RoutingRule()
     rule = rule.for_history() if with_names else rule.anonymous()
-    return Split(service, rule.shares, rule.rollout, rule.revision)
+    return Split(service, rule.shares, rule.rollout, rule.revision, rule.rejected)
 
 
 def shares_text(shares: dict[str, float]) -> str:
@@ -188,56 +205,30 @@ def event_of(rule: RoutingRule | Split) -> SplitEvent:
     """Return the kind of change that has produced a rule."""
     if (rollout := rule.rollout) is None:
         return "split"
-    if rollout.is_adjusted:
-        return "returning" if any(rule.shares.values()) else "cleanup"
     return "waiting" if rollout.state == "running" and not rollout.has_begun else rollout.state
 
 
-def step_text(rollout: Rollout) -> str:
-    """Return a rollout's position among its steps, such as "at step 2 of 4"."""
-    position = "at" if rollout.has_begun else "before"
-    return f"{position} step {rollout.step + 1} of {len(rollout.plan.steps)}"
+def state_text(state: RolloutState, label: RolloutLabel) -> str:
+    """Return a rollout's state for people, such as "completed (not measured)"."""
+    return state.replace("_", " ") + (f" ({label})" if label else "")
 
 
-def rollout_text(rule: RoutingRule | Split) -> str:
-    """Describe the progress of a rule's rollout and the reason for its state, or return ""."""
-    if (rollout := rule.rollout) is None:
-        return ""
-    name, state = f"rollout of {rollout.version}", rollout.state.replace("_", " ")
-    plan, event, step = rollout.plan, event_of(rule), step_text(rollout)
-    if event == "waiting":
-        return f"{name}, waiting for healthy instances {step}"
-    if event == "returning":
-        if not rollout.warning:
-            return f"{name}, {state} earlier, and the old version has all calls and instances again"
-        calls = "more" if rule.shares.get(rollout.version) else "all"
-        return f"{name}, {state} earlier, has now returned {calls} calls to the old version"
-    if event == "cleanup":
-        return f"{name}, whose shares were removed because other versions have taken over"
-    if event == "running" and plan.steps[rollout.step] == 100:
-        step += f", which is held at {plan.share_at(rollout.step):g}% before 100%"
-    return f"{name}, {state} {step}" + (f": {rollout.why}" if rollout.why else "")
-
-
-def held_text(service: ServiceName, versions: Collection[str]) -> str:
-    """Describe the held versions of a service, and the fix."""
-    names = ", ".join(version or "(none)" for version in versions)
-    return (
-        f"Version {names} of {service} was deployed, but gets no calls. Unless it is waiting for "
-        f"another rollout, run 'waypost rollout {service} --to VERSION', set a split, or stop it."
-    )
+def rollout_text(rollout: Rollout) -> str:
+    """Describe the progress of a rollout, and the reason for its state."""
+    text = state_text(rollout.state, rollout.label)
+    if rollout.is_active and rollout.has_begun:
+        text += f" at step {rollout.step + 1} of {len(rollout.plan.steps)}"
+        text += f" with at most {rollout.limit:g}% of the calls"
+    elif rollout.state == "running":
+        text = "waiting for its first instance"
+    return f"{text}. {rollout.why}".strip()
 
 
 def witnesses_of(rule: RoutingRule | Split) -> dict[str, tuple[str, ...]]:
-    """Return the tenants that took part in the decision for a rule, by their role."""
-    if (rollout := rule.rollout) is None or rollout.is_adjusted:
+    """Return the witnesses that took part in the decision for a rule, by their role."""
+    if (rollout := rule.rollout) is None:
         return {}
-    roles = {
-        "decided_by": rollout.decided_by,
-        "disputed_by": (rollout.disputed_by,) if rollout.disputed_by else (),
-        "overruled": rollout.overruled,
-        "named_witnesses": rollout.plan.witnesses,
-    }
+    roles = {"decided_by": rollout.decided_by, "named_witnesses": rollout.plan.witnesses}
     return {role: names for role, names in roles.items() if names}
 
 
@@ -250,16 +241,11 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
             f"The split is malformed ({error}). Map each version string to a percentage.",
             field="shares",
         ) from None
-    if rule.rollout is None or rule.has_shares:
-        _validate_shares(rule.shares, "shares")
-    else:
-        _validate_names(rule.shares, "shares")
+    if rule.rollout is None or rule.shares:
+        _validate_shares(rule.shares)
     if (rollout := rule.rollout) is not None:
         _validate_names((rollout.version,), "version")
-        _validate_names(rollout.overruled, "overruled")
         _validate_names(rollout.plan.witnesses, "witnesses")
-        if rollout.baseline:
-            _validate_shares(rollout.baseline, "baseline")
         validate_plan(rollout.plan)
         if not 0 <= rollout.step < len(rollout.plan.steps):
             raise Invalid("The rollout has no such step. Use one of its steps.", field="step")
@@ -267,16 +253,17 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
     return rule
 
 
-def _validate_shares(shares: dict[str, float], field: str) -> None:
-    _validate_names(shares, field)
+def _validate_shares(shares: dict[str, float]) -> None:
+    _validate_names(shares, "shares")
     for value in shares.values():
         if not 0 <= value <= 100:
             raise Invalid(
-                f"The share {value:g} is out of range. Use a percentage from 0 to 100.", field=field
+                f"The share {value:g} is out of range. Use a percentage from 0 to 100.",
+                field="shares",
             )
     if abs((total := sum(shares.values())) - 100) > _SUM_TOLERANCE:
         raise Invalid(
-            f"The shares add up to {total:g}. Give percentages that add up to 100.", field=field
+            f"The shares add up to {total:g}. Give percentages that add up to 100.", field="shares"
         )
 
 

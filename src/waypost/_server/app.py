@@ -46,6 +46,7 @@ from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.features.diagnostics.node_metrics import metrics_of
 from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.diagnostics.operations import Diagnostics
+from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.traffic.addresses import InstanceAddresses
@@ -152,11 +153,12 @@ def build_features(
     node.on_stop.extend((load_rounds.close, traffic.close, overdue.close))
     webhooks = Webhooks(probes, dialer)
     controller = RolloutController(node, routing, traffic, webhooks)
-    registry.metrics.add(Notifications(node, webhooks).metrics)
+    registry.metrics.add(Notifications(node, controller, webhooks).metrics)
+    survey = RolloutSurvey(node, controller)
 
     RefusedLogins(registry, issuers)
     missing = MissingServices(node, registry.unfiltered, traffic)
-    registry.metrics.add(Monitor(node, missing, traffic).agents.metrics)
+    registry.metrics.add(Monitor(node, missing, traffic, survey).agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(
         registry=registry,
@@ -177,7 +179,7 @@ def build_features(
         overdue=overdue,
         load_rounds=load_rounds,
         diagnostics=Diagnostics(
-            registry, NodeReports(node, peers, backup_schedule), traffic, controller, missing
+            registry, NodeReports(node, peers, backup_schedule), traffic, survey, missing
         ),
         keys=KeyOperations(registry),
         overrides=OverrideOperations(registry),

@@ -72,23 +72,15 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
     """The plan for the rollouts of a service. A rollout that has started keeps its plan."""
 
     automatic: Annotated[
-        bool, _about("Whether a new version gets no calls when it appears, and is then rolled out.")
+        bool, _about("Whether a new version that starts beside another one is a canary.")
     ] = False
     steps: Annotated[
         tuple[Annotated[float, _about("A percentage.", minimum=0.01, maximum=100)], ...],
-        _about("The new version's increasing shares, in percent. 100 is held at 95 first."),
+        _about("The increasing limits for the canary's share of the calls, in percent."),
     ] = _PLAN.steps
     hold: Annotated[
-        str, _duration("How long the new version must be healthy and observed in each step.")
+        str, _duration("How long the canary must have a healthy instance in each step.")
     ] = _time_text(_PLAN.hold_ms)
-    instances: Annotated[
-        int,
-        _about(
-            "The healthy instances that the new version needs for all calls. 0 stands for the old "
-            "version's number.",
-            minimum=0,
-        ),
-    ] = _PLAN.instances
     max_error_increase: Annotated[
         float,
         _about(
@@ -105,15 +97,15 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
         _time_text(_PLAN.warm_up_ms)
     )
     stall_timeout: Annotated[
-        str, _duration("How long the new version may lack a healthy instance or reported calls.")
+        str, _duration("How long a canary that has registered may lack a healthy instance.")
     ] = _time_text(_PLAN.stall_timeout_ms)
     deadline: Annotated[
         str,
-        _duration(
-            "The time within which a rollout must complete. 0s stands for about an hour more than "
-            "the holds and the warm-up."
-        ),
+        _duration("How long a canary may run to get enough calls, if its holds end sooner."),
     ] = _time_text(_PLAN.deadline_ms)
+    require_evidence: Annotated[
+        bool, _about("Whether a canary without enough calls fails, instead of being accepted.")
+    ] = _PLAN.require_evidence
     on_failure: Annotated[
         RolloutFailureAction,
         _about("Whether a rollout that fails returns the calls to the old version, or pauses."),

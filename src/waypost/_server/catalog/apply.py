@@ -75,7 +75,6 @@ from waypost._server.catalog import (
     lock_sessions,
     nodes,
     overrides,
-    releases,
     restores,
     routing,
     transactions,
@@ -117,8 +116,6 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     if catalog.crashes:
         crashes.review(catalog)
     if entry.changes:
-        if catalog.releases:
-            releases.hold_new_versions(catalog)
         catalog.history.add(entry, entry.services() if applied.rerouted else applied.changed)
     if applied.touched is not None and catalog.owners.owned:
         release_removed_keys(catalog, applied.touched.keys)

@@ -35,7 +35,7 @@ from waypost._protocol.trust_rules import TrustRule, oldest_first, rule_name_of
 from waypost._server.catalog import identities, trust_rules
 from waypost._server.catalog.lanes import announce
 from waypost._server.catalog.permissions import may_declare
-from waypost._server.catalog.releases import note_declared
+from waypost._server.catalog.routing import note_declared
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Share
 from waypost._server.tenants import describe, tenant_of

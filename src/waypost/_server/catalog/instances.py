@@ -33,6 +33,7 @@ from waypost._server.catalog.checks import (
     set_checked,
 )
 from waypost._server.catalog.lanes import refusal_of_lane
+from waypost._server.catalog.routing import note_version
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance
@@ -101,6 +102,8 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
         key = service.name, given.id
         health, why = catalog.checks.declare(key, given.node, health, why)
     record = Record(given, health, catalog.now_ms, why, False, command.session, catalog.revision)
+    if given.service in catalog.routing_rules:
+        note_version(catalog, given)
     catalog.services.put(service, None, record)
     if session is not None:
         catalog.sessions.hold(session, service.name, given.id, catalog.services)
@@ -154,6 +157,8 @@ def _register_again(
     if not is_same_session and before.session:
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
     record = Record(given, health, since_ms, why, False, session_id, catalog.revision)
+    if given.service in catalog.routing_rules:
+        note_version(catalog, given)
     catalog.services.put(service, before, record)
     if session is not None:
         catalog.sessions.hold(session, service.name, held.id, catalog.services)

@@ -44,10 +44,12 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, may_register
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog import declarations
 from waypost._server.catalog.checks import CHECKS_MAX
 from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX
 from waypost._server.catalog.nodes import NODES_MAX
+from waypost._server.catalog.routing import rule_after
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES
 from waypost._server.catalog.tables.ownership import (
@@ -274,12 +276,13 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
             # Removing a value must succeed even if the identity has reached its quota.
             return {} if command.values == NO_VALUES else {override_resource(key): share}
         case SetRouting(service, rule) if rule is not None:
-            before = catalog.routing(service)
+            active = (catalog.routing(service) or RoutingRule()).active_rollout
             # Pausing or aborting a rollout must succeed even if the identity has reached its quota.
             # The start has paid for the plan. Only the verdict and its witnesses are added later.
-            if rule.rollout and before and before.rollout and before.rollout.is_active:
+            if rule.rollout and active and rule.rollout.plan == active.plan:
                 return {}
-            return {(ROUTING, service): Share(name, bytes=_ROW_BYTES + len(_encode(command)))}
+            size = len(_encode((service, rule_after(catalog, command))))
+            return {(ROUTING, service): Share(name, bytes=_ROW_BYTES + size)}
         case Apply():
             return declarations.charges(catalog, name, command)
         case OpenLockSession():

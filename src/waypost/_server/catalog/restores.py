@@ -16,6 +16,7 @@ from waypost._protocol.commands import MarkRestored, Outcome, SetRouting
 from waypost._protocol.unconfirmed import with_mark
 from waypost._server.catalog.checks import SIGNS_OF_LIFE
 from waypost._server.catalog.leases import own_reason
+from waypost._server.catalog.rollouts import in_state
 from waypost._server.catalog.routing import set_routing
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
@@ -41,12 +42,9 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
                 catalog.services.put(service, record, marked)
                 count += 1
     for name, rule in sorted(catalog.routing_rules.items()):
-        if (rollout := rule.rollout) is not None and rollout.is_active:
-            if rollout.state == "running":
-                rollout = replace(rollout, state="paused", why=WHY_PAUSED, since_ms=catalog.now_ms)
-            # The backup's deadline may have passed, which would leave an operator no time to act.
-            rollout = replace(rollout, ends_ms=catalog.now_ms + rollout.plan.allowed_ms)
-            set_routing(catalog, SetRouting(name, replace(rule, rollout=rollout), rule.revision))
+        if rule.rollout is not None and rule.rollout.state == "running":
+            paused = in_state(rule, "paused", WHY_PAUSED, catalog.now_ms)
+            set_routing(catalog, SetRouting(name, paused, rule.revision))
     return count
 
 

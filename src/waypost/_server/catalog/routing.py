@@ -2,19 +2,26 @@
 
 A rule is independent of its service's instances, so it may precede and outlive them. It also
 outlives the identity that wrote it, because a revocation must not move traffic.
+
+Invariant: A service with automatic rollouts has a rule, which remembers its versions.
 """
 
+from collections import Counter
 from typing import Final
 
 from msgspec.structs import replace
 
 from waypost._protocol.commands import ActFor, Outcome, Refused, SetRouting
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.routing import RoutingRule
+from waypost._server.catalog import rollouts
+from waypost._server.catalog.history import Author
+from waypost._server.catalog.rows import version_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import ROUTING, Share
 from waypost._server.catalog.tables.routing import RuleChange
 from waypost.errors import Denied, Rejected
-from waypost.model import ServiceName
+from waypost.model import Instance, InstanceId, ServiceName, is_resolvable
 
 RULES_MAX: Final = 4_096
 """The maximum number of rules in an open registry, which has no quotas."""
@@ -24,83 +31,104 @@ _THE_NODE: Final = ActFor("", 0)
 
 
 def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
-    service, rule, rules = command.service, command.rule, catalog.routing_rules
-    before, author, applied = rules.get(service), catalog.services.author, catalog.applied
+    service, rules, author = command.service, catalog.routing_rules, catalog.services.author
+    before, rule = rules.get(service), rule_after(catalog, command)
     if catalog.identities.is_enforced and author.is_anonymous_client:
         return Refused(Denied.code, "The registry is secured, so this write requires a token.")
     if command.cas not in (None, 0 if before is None else before.revision):
         return Refused(
             Rejected.code, f"The split of {service!r} has changed in the meantime. Try again."
         )
-    rollout = None if before is None else before.rollout
-    if rollout and rollout.is_active and command.cas is None and not (rule and rule.rollout):
+    if command.cas is None and before and (rollout := before.active_rollout):
         return Refused(
             Rejected.code,
-            f"A rollout of version {rollout.version} controls the split of {service!r}. Wait for "
-            f"it to end, or run 'waypost rollout abort {service}'.",
+            f"Version {rollout.version} of {service!r} is being rolled out. Wait for the verdict, "
+            f"or run 'waypost rollout abort {service}' or 'waypost rollout promote {service}'.",
         )
-    is_automatic = catalog.declarations.is_automatic(service)
-    if rule is None and is_automatic:
+    if command.rule is None and rule == before:
+        return 0
+    if before is None and len(rules) >= RULES_MAX and not catalog.isolates_tenants:
         return Refused(
             Rejected.code,
-            f"The service {service!r} rolls out automatically, and its split keeps calls from new "
-            "versions. Set other shares, or apply 'automatic = false' first.",
+            f"The registry already has {RULES_MAX} splits and rollouts. Remove those of a retired "
+            "service with 'waypost split NAME --remove'.",
         )
-    if rule is None:
-        if rules.pop(service, None) is None:
-            return 0
-        catalog.owners.release((ROUTING, service))
-    elif before is None and len(rules) >= RULES_MAX and not catalog.isolates_tenants:
-        return Refused(
-            Rejected.code,
-            f"The registry already has {RULES_MAX} splits. Remove one with 'waypost split NAME "
-            "--remove'.",
-        )
-    else:
-        held = tuple(
-            name for name in rule.held if is_automatic and name not in rule.versions_in_use
-        )
-        rule = rules[service] = replace(rule, revision=catalog.revision, held=held)
-    catalog.services.touch(service, catalog.revision)
-    applied.rerouted.append(service)
-    time_ms = applied.entry.wall_ms or catalog.now_ms
-    past_rule = rule and rule.for_history()
-    change = RuleChange(catalog.revision, time_ms, service, author, past_rule)
-    if rule and before and author.is_node and _differs_only_in_held(before, rule):
-        if held := tuple(version for version in rule.held if version not in before.held):
-            catalog.rule_history.add(replace(change, held=held))
-        return 1
-    catalog.rule_history.add(change)
-    if service in catalog.releases:
-        _note_release(catalog, service, before, rule)
-    if author.is_node:
-        applied.attributed.append((_THE_NODE, [command], [1]))
+    if rule and (rollout := rule.active_rollout) and not rollout.has_begun:
+        # Only the catalog can tell without a race whether the version has already registered.
+        running = _running(catalog, service)
+        if rollout.version in running:
+            rule = rollouts.begun(rule, running, rollout.since_ms)
+    _store(catalog, service, rule, author)
     return 1
 
 
-def _differs_only_in_held(before: RoutingRule, rule: RoutingRule) -> bool:
-    is_same = (before.shares, before.rollout) == (rule.shares, rule.rollout)
-    return is_same and before.held != rule.held
+def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
+    """Return the rule that a command would leave."""
+    if command.cas is not None:
+        return command.rule
+    service = command.service
+    before = catalog.routing_rules.get(service) or RoutingRule()
+    if command.rule is not None:
+        return replace(before, shares=command.rule.shares)
+    is_needed = before.rollout is not None and service in catalog.services.by_name
+    if is_needed or catalog.declarations.is_automatic(service):
+        return replace(before, shares={})
+    return None
 
 
-def _note_release(
-    catalog: Catalog, service: ServiceName, before: RoutingRule | None, rule: RoutingRule | None
-) -> None:
-    """Remember the versions of a rule that has replaced another one."""
-    if rule is None and not catalog.declarations.has_rollouts(service):
-        del catalog.releases[service]
+def note_declared(catalog: Catalog, service: ServiceName) -> None:
+    """Follow a declaration that the current write has added, changed or removed."""
+    rule = catalog.routing_rules.get(service)
+    if catalog.declarations.is_automatic(service):
+        rule = rule or RoutingRule()
+        versions = list(filter(rule.accepts, _running(catalog, service)))
+        _store(catalog, service, rollouts.accepting(rule, versions), Author())
+        resource, author = (ROUTING, service), catalog.services.author.name
+        if not catalog.owners.owner_of(resource) and author in catalog.identities.by_name:
+            catalog.owners.put(resource, Share(author, bytes=_AUTOMATIC_BYTES))
+    elif rule is not None and not (rule.shares or rule.rollout):
+        _store(catalog, service, None, Author())
+
+
+def note_version(catalog: Catalog, instance: Instance) -> None:
+    """Judge the version of an instance that is about to be stored. Its service must have a rule."""
+    service, version = instance.service, instance.version
+    rule = catalog.routing_rules[service]
+    declared = catalog.declarations.services.get(service) or DeclaredService()
+    if not ((declared.automatic or rule.rollout) and rollouts.is_new(rule, version)):
         return
-    before, after = before or RoutingRule({}), rule or RoutingRule({})
-    is_node, rollout = catalog.services.author.is_node, after.rollout
-    releases = catalog.releases[service].knowing(after.shares)
-    releases = replace(releases, is_adopted=is_node and rule is not None and rollout is None)
-    if before.versions_in_use - after.versions_in_use:
-        releases = replace(releases, retired_ms=catalog.now_ms)
-    if rollout is not None and rollout.state == "rolled_back":
-        releases = replace(releases, rolled_back=rollout.version, rolled_back_ms=rollout.since_ms)
-    elif not is_node:
-        releases = replace(releases, rolled_back="")
-    catalog.releases[service] = releases
-    resource, owners = (ROUTING, service), catalog.owners
-    if rule and not owners.owner_of(resource) and releases.declarer in catalog.identities.by_name:
-        owners.put(resource, Share(releases.declarer, bytes=_AUTOMATIC_BYTES))
+    # A version can run for so long that the rule has forgotten it.
+    if rule.accepts(version) and version in map(version_of, catalog.rows(service)):
+        return
+    running = _running(catalog, service, without=instance.id)
+    for each in rollouts.after_registration(rule, version, running, declared, catalog.now_ms):
+        _store(catalog, service, each, Author())
+
+
+def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -> rollouts.Running:
+    running = Counter[str]()
+    for record in catalog.records(service):
+        if record.health != "draining" and record.instance.id != without:
+            running[record.instance.version] += is_resolvable(record)
+    return running
+
+
+def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by: Author) -> None:
+    rules, applied = catalog.routing_rules, catalog.applied
+    before = (rules.get(service) or RoutingRule()).for_history()
+    if rule is None:
+        del rules[service]
+        catalog.owners.release((ROUTING, service))
+    else:
+        rule = rules[service] = replace(rule, revision=catalog.revision)
+    catalog.services.touch(service, catalog.revision)
+    applied.rerouted.append(service)
+    after = (rule or RoutingRule()).for_history()
+    if by.is_node and replace(before, revision=after.revision) == after:
+        return  # Only the accepted versions or the callers have changed, which moves no calls.
+    if after.rollout == before.rollout and not after.active_rollout:
+        after = replace(after, rollout=None)  # The change is not about that earlier rollout.
+    time_ms = applied.entry.wall_ms or catalog.now_ms
+    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, by, rule and after))
+    if by.is_node:
+        applied.attributed.append((_THE_NODE, [SetRouting(service, rule and after)], [1]))

@@ -37,7 +37,6 @@ payload is a positional MessagePack array whose first element is the frame kind:
     38 Declared [38, [[service, declaration], ...]]
     39 Namespaces [39, [[namespace, declaration], ...]]
     45 Sources  [45, [[[kind, name], source], ...]]
-    46 Releases [46, [[service, past versions], ...]]
     47 Crashes  [47, [[service, [id, why, cluster time, owner]], ...]]
 
 The frames appear in this order:
@@ -88,7 +87,6 @@ from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.tables.nodes import Arrivals
 from waypost._server.catalog.tables.overrides import Layer
 from waypost._server.catalog.tables.ownership import Resource, Share
-from waypost._server.catalog.tables.releases import Releases
 from waypost._server.catalog.tables.routing import RuleChange, RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
@@ -237,10 +235,6 @@ class _Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
     rows: list[tuple[EntryKey, EntrySource]]
 
 
-class _Releases(msgspec.Struct, frozen=True, array_like=True, tag=46, gc=False):
-    rows: list[tuple[ServiceName, Releases]]
-
-
 class _Crashes(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
     rows: list[tuple[ServiceName, Crash]]
 
@@ -323,7 +317,6 @@ _TableFrame = (
     | _Declared
     | _Namespaces
     | _Sources
-    | _Releases
     | _Crashes
     | _Restored
 )
@@ -433,8 +426,7 @@ def _captured(
     declared = catalog.declarations.services.copy()
     namespaces = catalog.declarations.namespaces.copy()
     sources = catalog.declarations.sources.copy()
-    releases = catalog.releases.copy()
-    table_rows += len(declared) + len(namespaces) + len(sources) + len(releases)
+    table_rows += len(declared) + len(namespaces) + len(sources)
     crashes = catalog.crashes.copy()
     table_rows += len(crashes)
     head = _SnapshotHead(
@@ -470,7 +462,6 @@ def _captured(
         map(_Declared, _batches(declared.items(), _CHECKED_PER_FRAME)),
         map(_Namespaces, _batches(namespaces.items())),
         map(_Sources, _batches(sources.items())),
-        map(_Releases, _batches(releases.items(), _CHECKED_PER_FRAME)),
         map(_Crashes, _batches(crashes.items())),
         map(_Restored, _batches(restores)),
         _rerouted_frames(catalog.rule_history) if with_history else (),
@@ -847,8 +838,6 @@ class _Loader:
                 self._catalog.declarations.namespaces.update(payload.rows)
             case _Sources():
                 self._catalog.declarations.sources.update(payload.rows)
-            case _Releases():
-                self._catalog.releases.update(payload.rows)
             case _Crashes():
                 self._catalog.crashes.update(payload.rows)
             case _Restored():

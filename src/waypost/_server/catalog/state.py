@@ -25,7 +25,6 @@ from waypost._server.catalog.tables.lock_sessions import LockSessionTable
 from waypost._server.catalog.tables.nodes import NodeTable
 from waypost._server.catalog.tables.overrides import OverrideTable
 from waypost._server.catalog.tables.ownership import OwnerTable
-from waypost._server.catalog.tables.releases import Releases
 from waypost._server.catalog.tables.routing import RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable, key_of
 from waypost._server.catalog.tables.sessions import Session, SessionTable, held_by
@@ -164,7 +163,6 @@ class Catalog:
         """The services whose last instance has crashed, oldest first."""
         self.rule_history = RuleHistory()
         self.declarations = DeclarationTable()
-        self.releases: dict[ServiceName, Releases] = {}
         self.keys = KeyTable()
         self.lock_sessions = LockSessionTable()
         self.events = EventLog()

@@ -233,34 +233,10 @@ GROUPS: Final = {
             ("service", "version"),
         ),
         Definition(
-            "waypost_rollout_waiting",
+            "waypost_rollout_problem",
             "gauge",
-            "1 if the rollout waits for something other than its hold time, otherwise 0.",
-            ("service", "version"),
-        ),
-        Definition(
-            "waypost_rollout_stuck",
-            "gauge",
-            "1 if the next step of a running rollout is long overdue, otherwise 0.",
-            ("service", "version"),
-        ),
-        Definition(
-            "waypost_rollout_held",
-            "gauge",
-            "1 for a version that was deployed, but gets neither calls nor an automatic rollout.",
-            ("service", "version"),
-        ),
-        Definition(
-            "waypost_rollout_warning",
-            "gauge",
-            "1 if the status has a warning, such as a shrunken old version, otherwise 0.",
-            ("service", "version"),
-        ),
-        Definition(
-            "waypost_rollout_change_age_seconds",
-            "gauge",
-            "Seconds since the step or the state last changed.",
-            ("service", "version"),
+            "1 for each problem of a service's rollout or split, such as RolloutRolledBack.",
+            ("service", "version", "kind"),
         ),
         Definition(
             "waypost_rollout_notifications_total",

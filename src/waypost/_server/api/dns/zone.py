@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from waypost._protocol.preference import resolvable, tiers_of
+from waypost._protocol.preference import SHARED, resolvable, tier_of, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns import message
 from waypost._server.api.dns.message import (
@@ -353,7 +353,7 @@ class Zone:
                 groups.setdefault(version, []).extend(rows)
             yield
         for tier in tiers_of(rule, groups):
-            if rule.shares_among(tier):
+            if tier_of(rule, tier[0]) == SHARED:
                 records = yield from self._split_records(rule, groups, tag)
             else:
                 rows = [row for version in tier for row in groups[version]]
@@ -374,16 +374,20 @@ class Zone:
 
         Each version is sampled separately, because a sample of all instances could miss one.
         """
-        shares = rule.shares_among(groups)
+
+        def shares_among(versions: Iterable[str]) -> dict[str, float]:
+            return rule.shares_among({version: len(groups[version]) for version in versions})
+
+        shares = shares_among(groups)
         usable: dict[str, list[Record]] = {}
         # A version's room depends on the larger versions that are usable, so those come first.
         for version in sorted(shares, key=shares.__getitem__, reverse=True):
-            room = _room(rule.shares_among([*usable, version])[version])
+            room = _room(shares_among([*usable, version])[version])
             if records := (yield from self._sample(groups[version], tag, room)):
                 usable[version] = records
         return [
             record
-            for version, share in rule.shares_among(usable).items()
+            for version, share in shares_among(usable).items()
             for record in usable[version][: _room(share)]
         ]
 

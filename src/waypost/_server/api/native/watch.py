@@ -411,7 +411,7 @@ def _for_consumers(rule: RoutingRule | None) -> dict[str, object] | None:
         return None
     rollout = rule.rollout and {
         "version": rule.rollout.version,
-        "baseline": rule.rollout.baseline,
+        "limit": rule.rollout.limit,
         "state": rule.rollout.state,
     }
-    return {**msgspec.structs.asdict(rule), "rollout": rollout}
+    return {**msgspec.structs.asdict(rule), "rollout": rollout, "accepted": ()}

@@ -24,9 +24,11 @@ class RolloutBody(RolloutPlan, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An action on a rollout that has already started."""
+    """An action on the latest rollout."""
 
-    action: Literal["pause", "resume", "abort"]
+    action: Literal["pause", "resume", "abort", "promote"]
+    version: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    """For "promote", another version to accept, even one that has not started."""
 
 
 async def list_rollouts(call: Call) -> Response:
@@ -45,7 +47,7 @@ async def start_rollout(call: Call, body: RolloutBody) -> Response:
 
 
 async def control_rollout(call: Call, body: ActionBody) -> Response:
-    return await _respond(call, RolloutRequest(call.service, body.action))
+    return await _respond(call, RolloutRequest(call.service, body.action, body.version))
 
 
 async def _respond(call: Call, request: RolloutRequest) -> Response:

@@ -98,7 +98,7 @@ async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> lis
         return parts, sum(map(len, parts))
 
     # The key is a hash of the inputs, so the value is valid for any site and principal.
-    key = "traefik", name, len(rows), hash((*rows, rule and tuple(rule.shares.items())))
+    key = "traefik", name, len(rows), hash((*rows, rule and rule.effect))
     return await call.state.responses.get(key, lambda: Version(0), build, name)
 
 

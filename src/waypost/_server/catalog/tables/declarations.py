@@ -23,11 +23,6 @@ class DeclarationTable:
         """Return True if the registry rolls out the new versions of a service by itself."""
         return (service := self.services.get(name)) is not None and service.automatic
 
-    def has_rollouts(self, name: ServiceName) -> bool:
-        """Return True if a service declares a plan or automatic rollouts."""
-        service = self.services.get(name)
-        return service is not None and (service.automatic or service.rollout is not None)
-
     def plan_of(self, name: ServiceName) -> RolloutPlan:
         """Return the declared plan of a service, or else the default plan."""
         return ((service := self.services.get(name)) and service.rollout) or RolloutPlan()

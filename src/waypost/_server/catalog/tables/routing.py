@@ -32,8 +32,6 @@ class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     author: Author
     rule: RoutingRule | None
     """The rule after the change, without its URLs and callers, or None if it was removed."""
-    held: tuple[str, ...] = ()
-    """The versions that have become held, if nothing else has changed."""
 
 
 class RuleHistory:

@@ -8,8 +8,6 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from msgspec.structs import replace
-
 from waypost._protocol.commands import WHY_CRASHED
 from waypost._protocol.diagnostics import (
     LIMIT_MAX,
@@ -20,7 +18,7 @@ from waypost._protocol.diagnostics import (
     PastSplit,
 )
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.routing import RoutingRule, event_of, held_text, rollout_text, split_of
+from waypost._protocol.routing import RoutingRule, event_of, rollout_text, split_of
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.crashes import is_drained
 from waypost._server.catalog.history import Author, EntryChanges, History
@@ -102,12 +100,11 @@ async def with_splits(
             with_names = shows_author(service)
             who = (author.name, author.address) if with_names else ("", "")
             split = split_of(service, change.rule, with_names=with_names)
-            event, why = event_of(split), rollout_text(split)
-            if change.held:
-                split = replace(split, rollout=None)
-                event, why = "held", held_text(service, change.held)
-            elif author.is_node and split.rollout is None and any(split.shares.values()):
-                why = "no other version had a share and a usable instance"
+            event, why = event_of(split), ""
+            if split.rollout is not None:
+                why = f"version {split.rollout.version}: {rollout_text(split.rollout)}"
+            elif author.is_node:
+                why = "the rejected versions that ran have become the baseline of a new one"
             splits.append(
                 PastSplit(revision, change.time_ms, author.protocol, *who, split, event, why)
             )

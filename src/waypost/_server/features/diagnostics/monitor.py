@@ -113,10 +113,12 @@ class RecentIncrease:
 class Monitor:
     """Checks a node periodically, and adds the results to the node's problems."""
 
-    def __init__(self, node: Node, missing: MissingServices, traffic: Traffic) -> None:
+    def __init__(
+        self, node: Node, missing: MissingServices, traffic: Traffic, rollouts: RolloutSurvey
+    ) -> None:
         self._node, self._missing, self._traffic = node, missing, traffic
         self.agents = AgentSurvey(node)
-        self._rollouts = RolloutSurvey(node)
+        self._rollouts = rollouts
         self._survey_at_ns: int | None = 0
         """The time of the next survey, or None during one."""
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)

@@ -36,9 +36,8 @@ from waypost._server.features.diagnostics.node_reports import (
 )
 from waypost._server.features.diagnostics.ranking import ORDERS, has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
-from waypost._server.features.diagnostics.rollouts import rollout_metrics
+from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.store import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import (
     consumer_traffic,
@@ -113,7 +112,7 @@ class Diagnostics:
         registry: NodeRegistry,
         reports: NodeReports,
         traffic: Traffic,
-        rollouts: RolloutController,
+        rollouts: RolloutSurvey,
         missing: MissingServices,
     ) -> None:
         self._missing = missing
@@ -201,7 +200,7 @@ class Diagnostics:
         splits = {
             each.service: split_of(each.service, rule)
             async for each in cooperatively(listed)
-            if (rule := catalog.routing(each.service))
+            if (rule := catalog.routing(each.service)) and (rule.shares or rule.rollout)
         }
         without_reports = sum(each.traffic is None for each in services)
         is_reported = without_reports < len(services)
@@ -253,7 +252,7 @@ class Diagnostics:
         if query is not None:
             names = await self._matching(names, query)
         rules = self._node.catalog.routing_rules.items()
-        if active := {each for each, rule in rules if rule.rollout and rule.rollout.is_active}:
+        if active := {each for each, rule in rules if rule.active_rollout}:
             # The ranking is stable, so a rollout comes first among equally healthy services.
             names.sort(key=active.__contains__, reverse=True)
         found = [await self._health(each) async for each in cooperatively(names)]
@@ -284,6 +283,7 @@ class Diagnostics:
             self._missing.caller_of(service) if may_inspect else "",
             self._node.problems.of_service(service, with_private=may_inspect),
             may_inspect,
+            await self._rollouts.versions(service),
         )
 
     async def _health(self, name: str) -> ServiceHealth:
@@ -307,7 +307,7 @@ class Diagnostics:
         services = await self.worst_first(self._known_names())
         shows = self._registry.visible().catalog.shows
         traffic = await traffic_metrics(self._traffic, shows)
-        rollouts = await rollout_metrics(self._node, self._rollouts, shows)
+        rollouts = await self._rollouts.metrics(shows)
         return metrics_of_services(services) + traffic + rollouts
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:

@@ -1,7 +1,6 @@
 """Read, set and remove the routing rules of services."""
 
 from collections.abc import Iterable, Mapping
-from itertools import starmap
 from typing import Final, TypeVar
 
 import msgspec
@@ -40,7 +39,8 @@ class RoutingOperations:
     async def listed(self, service: str = "") -> SplitList:
         """Return the split of a service, or all visible splits if the name is empty."""
         rules = await self.visible_rules(service)
-        return SplitList(*await take_listed(starmap(split_of, rules)))
+        splits = (split_of(name, rule) for name, rule in rules if rule.shares)
+        return SplitList(*await take_listed(splits))
 
     async def visible_rules(self, service: str = "") -> list[tuple[ServiceName, RoutingRule]]:
         """Return the rule of a service, or all visible rules by name if the name is empty."""
@@ -58,11 +58,11 @@ class RoutingOperations:
         ]
 
     async def set_split(self, service: str, shares: Mapping[str, float]) -> Revision:
-        """Replace a service's rule, or raise ``Rejected`` if its rollout is active."""
+        """Set a service's split, or raise ``Rejected`` if its rollout is active."""
         return await self.write(service, RoutingRule(dict(shares)))
 
     async def clear(self, service: str) -> Revision:
-        """Remove a service's rule if it has one, or raise ``Rejected`` if its rollout is active."""
+        """Remove a service's split, or raise ``Rejected`` if its rollout is active."""
         return await self.write(service, None)
 
     async def write(
@@ -93,9 +93,9 @@ async def take_listed(items: Iterable[_T]) -> tuple[list[_T], bool]:
 def validate_split(command: SetRouting) -> None:
     """Raise ``Invalid`` unless a native client may send this command."""
     rule = command.rule
-    if command.cas is not None or (rule is not None and (rule.rollout is not None or rule.held)):
+    if command.cas is not None or (rule is not None and rule != RoutingRule(rule.shares)):
         raise Invalid(
-            "A client can only set or remove shares. Omit 'rollout', 'held' and 'cas'.",
+            "A client can only set or remove shares. Omit 'cas' and the rule's other fields.",
             field="rule",
         )
     if command.rule is not None:

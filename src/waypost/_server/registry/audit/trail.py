@@ -399,7 +399,7 @@ def _rule_fields(rule: RoutingRule | None) -> dict[str, Any]:
     fields: dict[str, Any] = {"shares": rule.shares}
     if (rollout := rule.rollout) is not None:
         fields |= {"rollout": rollout.version, "state": event_of(rule), "step": rollout.step}
-        texts = {"why": "" if rollout.is_adjusted else rollout.why, "warning": rollout.warning}
+        texts = {"label": rollout.label, "why": rollout.why}
         fields |= {field: text for field, text in texts.items() if text} | witnesses_of(rule)
     return fields
 

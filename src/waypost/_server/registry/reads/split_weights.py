@@ -5,7 +5,7 @@ API passes only the instances that its response offers, so a response that is fi
 health follows the split among the versions that remain.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
@@ -32,12 +32,13 @@ def fractions_of(rule: RoutingRule, candidates: Sequence[Candidate]) -> Steps[li
     If no version with a share has a usable instance, the instances of the next tier receive all
     calls. The rule is ignored if that excludes no instance.
     """
-    totals = defaultdict[str, float](float)
+    totals, counts = defaultdict[str, float](float), Counter[str]()
     for version, weight in candidates:
         if weight:
             totals[version] += weight
+            counts[version] += 1
         yield
-    shares = rule.shares_among(totals)
+    shares = rule.shares_among(counts)
     if not shares:
         if len(tiers := tiers_of(rule, totals)) < 2:
             return None

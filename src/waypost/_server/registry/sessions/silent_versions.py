@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable
 
 import msgspec
 
-from waypost._protocol.preference import is_intended, tiers_of
+from waypost._protocol.preference import tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.eviction import exceeds_share
 from waypost.model import InstanceId, Record, is_resolvable
@@ -36,13 +36,13 @@ def silent_versions(
             silent[version] += 1
         elif not record.suspect:
             responsive.add(version)
-    if not rule.has_shares:  # The unlisted versions can replace each other, so they count as one.
-        unlisted = frozenset(version for version in usable if is_intended(rule, version))
-        if len(unlisted) == len(usable):
+    if not rule.shares:  # The accepted versions can replace each other, so they count as one.
+        accepted = frozenset(filter(rule.accepts, usable))
+        if len(accepted) == len(usable):
             return SilentVersions()
         return SilentVersions(
-            exceeds_share(sum(silent[v] for v in unlisted), sum(usable[v] for v in unlisted)),
-            unlisted if unlisted.isdisjoint(responsive) else frozenset(),
+            exceeds_share(sum(silent[v] for v in accepted), sum(usable[v] for v in accepted)),
+            accepted if accepted.isdisjoint(responsive) else frozenset(),
         )
     shared = rule.shares_among(silent)
     return SilentVersions(

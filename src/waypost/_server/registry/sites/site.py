@@ -138,10 +138,8 @@ class Site:
         if service is None:
             rules.pop(name, None)
             return False
-        # Calls to another site are not reported, so they cannot help its rollout. As an ordinary
-        # split, the rule lets consumers avoid a version that fails.
-        if rule is not None and rule.rollout is not None and rule.rollout.is_active:
-            rule = replace(rule, rollout=None)
+        if rule is not None and rule.canary:
+            rule = replace(rule, is_remote=True)
         if rule == rules.get(name):
             return False
         if rule is None:

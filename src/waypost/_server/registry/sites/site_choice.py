@@ -4,12 +4,13 @@ A split applies only to the instances of its own site. A consumer follows one ru
 splits of several sites become instance weights if they differ.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from waypost._protocol.preference import (
-    ROLLED_BACK,
+    EXCLUDED,
+    REJECTED,
     UNLISTED,
     Preference,
     is_intended,
@@ -26,8 +27,8 @@ Rank = tuple[int, int]
 Weights = Mapping[tuple[str, InstanceId], int]
 """The weights that replace those of instances, by site ("" for the local site) and id."""
 
-_SHARED, _UNLISTED, _LAST_KNOWN, _ROLLED_BACK, _UNCONFIRMED, _UNUSABLE, _ABSENT = range(7)
-_STANDINGS: Final = {UNLISTED: _UNLISTED, ROLLED_BACK: _ROLLED_BACK}
+_SHARED, _UNLISTED, _LAST_KNOWN, _EXCLUDED, _REJECTED, _UNCONFIRMED, _UNUSABLE, _ABSENT = range(8)
+_STANDINGS: Final = {UNLISTED: _UNLISTED, EXCLUDED: _EXCLUDED, REJECTED: _REJECTED}
 BEST: Final[Rank] = (_SHARED, 0)
 
 
@@ -52,9 +53,7 @@ def rank_of(records: Iterable[Record], rule: RoutingRule | None, *, is_current: 
 
 def is_same_split(a: RoutingRule | None, b: RoutingRule | None) -> bool:
     """Return True if two rules send the same calls to each version."""
-    if a is None or b is None:
-        return a is b
-    return a.shares == b.shares
+    return (a or RoutingRule()).effect == (b or RoutingRule()).effect
 
 
 def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]]) -> Weights:
@@ -75,7 +74,8 @@ def _factors(used: Sequence[Record], rule: RoutingRule | None) -> dict[str, floa
     totals = defaultdict[str, float](float)
     for record in used:
         totals[record.instance.version] += _weight(record)
-    if rule is None or not (shares := rule.shares_among(totals)):
+    counts = Counter(record.instance.version for record in used)
+    if rule is None or not (shares := rule.shares_among(counts)):
         return dict.fromkeys(tiers_of(rule, totals)[0] if totals else (), 1.0)
     total = sum(totals[version] for version in shares)
     return {version: share * total / totals[version] for version, share in shares.items()}

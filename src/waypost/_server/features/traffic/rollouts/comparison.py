@@ -46,8 +46,8 @@ _PATHS_MAX: Final = 16
 """The number of paths that are compared separately, which covers four zones at both ends."""
 _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
-BROKEN_SHARE: Final = 0.5
-"""The share of failed calls from which a version is worse than even an overloaded old version."""
+_BROKEN_SHARE: Final = 0.5
+"""The share of failed calls from which a version is faulty even without a comparison."""
 _UNCOMPARED_ERRORS_MIN: Final = 10
 """The number of errors that matter even without old calls. Fewer can be one reset connection."""
 
@@ -113,26 +113,16 @@ class Comparison:
         self._paths: dict[Path, _Timings] = {}
         self._skew = 1.0
         """The factor by which the pending calls may understate the new version's current share."""
-        self.compared_in = self.called_in = 0
-        """The latest report intervals in which calls were compared, and the new version had one."""
-        self.calls = self.good = self.reported = 0
-        """The calls to either version, and the good calls and all calls to the new one."""
-        self.good_in_step = self.old_in_step = 0
-        """The good new calls and all old calls that were compared in this step."""
-        self.served_in_step = 0
-        """The good calls to the new version in this step, whether or not they were compared."""
+        self.compared_in = 0
+        """The latest report interval in which calls were compared."""
+        self.good = 0
+        """The successful calls to the new version that were compared."""
         self.near = self.distant = self.warm = 0
         """The timed calls on a path with old calls, on any other path, and to warm instances."""
 
-    def add(self, samples: Iterable[Sample], interval: int) -> None:
+    def add(self, samples: Iterable[Sample]) -> None:
         """Add the calls of one report."""
         for is_new, path, warmth, counts in samples:
-            self.calls += counts.requests
-            if is_new:
-                self.called_in = interval
-                self.reported += counts.requests
-                self.good += counts.requests - counts.errors
-                self.served_in_step += counts.requests - counts.errors
             (self._new if is_new else self._old).add(counts)
             if is_new and warmth == "ignored":
                 self._new.overdue -= counts.overdue
@@ -147,7 +137,7 @@ class Comparison:
         For example, affinity can send all calls of a consumer to the new version.
         """
         new, usual = self._new, self._usual
-        rate_min = max(BROKEN_SHARE, ERROR_FACTOR * usual.errors / max(usual.requests, 1))
+        rate_min = max(_BROKEN_SHARE, ERROR_FACTOR * usual.errors / max(usual.requests, 1))
         return new.errors >= max(_UNCOMPARED_ERRORS_MIN, rate_min * new.requests)
 
     def _timings(self, path: Path, is_new: bool) -> _Timings | None:
@@ -178,8 +168,7 @@ class Comparison:
         self._new, self._old = Counts(), Counts()
         self._usual.add(old)
         self._skew = max(1, odds_min * old.requests / max(new.requests, 1))
-        self.good_in_step += new.requests - new.errors
-        self.old_in_step += old.requests
+        self.good += new.requests - new.errors
         self._compare_errors(new, old)
         repaired = _repaired(_refused(new), new.requests, _refused(old), old.requests)
         self._compare_hangs(new, old, repaired)

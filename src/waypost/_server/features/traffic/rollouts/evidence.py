@@ -23,8 +23,8 @@ PROOF: Final = log(100)
 A version at the tolerated limit reaches it with a chance of about 1%. An equally good version is
 well inside that limit, and reaches it far less often.
 """
-SUPPORT: Final = log(5)
-"""The strength with which other witnesses confirm a proof, or which delays the next step."""
+DOUBT: Final = log(5)
+"""The strength that keeps a canary from being labeled "passed", although it proves nothing."""
 _TIMES_WORSE: Final = (2, 8, 32)
 """The alternatives that are tested. Small ones find mild faults, and large ones react quickly."""
 _FLOOR: Final = -5.0
@@ -41,9 +41,9 @@ The calls that one pause or reset affects are not independent, so one interval i
 """
 COLD_SLOWDOWN: Final = 3.0
 """The slowdown that an instance is allowed while it fills its caches and compiles its code."""
-_COLD_SUPPORT: Final = 3.5
+_COLD_DOUBT: Final = 3.5
 _COLD_PROOF: Final = 4.1
-"""The measured slowdowns of cold instances that confirm and prove a fault.
+"""The measured slowdowns of cold instances that suggest and prove a fault.
 
 Both are above ``COLD_SLOWDOWN``, because the machines of the two versions differ in speed too.
 """
@@ -172,4 +172,4 @@ def cold_strength_of(slowdowns: Sequence[Slowdown], intervals_min: int) -> float
         and len({at for each in slowdowns for at in each.intervals}) >= intervals_min
     ):
         return inf
-    return SUPPORT if mean > log(_COLD_SUPPORT) else 0.0
+    return DOUBT if mean > log(_COLD_DOUBT) else 0.0

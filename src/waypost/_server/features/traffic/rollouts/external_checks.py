@@ -52,7 +52,7 @@ class ExternalChecks:
     def call_if_due(self, service: ServiceName, progress: Progress) -> None:
         """Start a call if a step has begun, or if the interval has passed."""
         node, stage, latest = self._node, _stage_of(progress.rollout), self._latest.get(service)
-        is_needed = progress.rollout.plan.check_url and progress.share
+        is_needed = progress.rollout.plan.check_url and progress.is_healthy
         if not (is_needed and node.is_coordinator) or node.is_stopping:
             self.cancel(service)
         elif (
@@ -77,7 +77,7 @@ class ExternalChecks:
         node, rollout = self._node, progress.rollout
         ACCOUNT.set(account := node.catalog.owners.owner_of((ROUTING, service)))
         async with self._slots.hold(account):
-            status = progress.status(service, node.writes.cluster_ms(node.clock()))
+            status = progress.status(service)
             body = msgspec.json.encode(status.anonymous())
             failure = await self._webhooks.post(rollout.plan.check_url, rollout.origin, body)
         self._channel.broadcast(msgspec.msgpack.encode((service, stage, failure)))
@@ -94,4 +94,4 @@ class ExternalChecks:
 
 
 def _stage_of(rollout: Rollout) -> _Stage:
-    return rollout.started_ms, rollout.ends_ms, rollout.step
+    return rollout.started_ms, rollout.resumptions, rollout.step

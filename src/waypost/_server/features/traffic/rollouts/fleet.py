@@ -1,10 +1,11 @@
 """The instances that a rollout observes: their number, zones, warm-up and restarts."""
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from waypost._protocol.routing import Rollout
+from waypost._protocol.preference import Claim, Preference, claim_of
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import InstanceCounts
 from waypost._server.features.traffic.rollouts.comparison import Sample, Warmth
 from waypost.model import InstanceId, Record, is_resolvable
@@ -41,12 +42,11 @@ class Fleet:
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.members: dict[InstanceId, _Member] = {}
-        self.usable, self.healthy = Counter[str](), Counter[str]()
-        """The instances of each version that can receive calls, and those that are not suspect."""
-        self.arrivals: dict[str, int] = {}
-        """The lowest incarnation of each version's instances, apart from the draining ones."""
-        self.usable_since_ms: dict[str, int] = {}
-        """The latest cluster time at which an instance of each version became usable."""
+        self.running = Counter[str]()
+        """The usable instances of each version. See ``catalog.rollouts``."""
+        self.healthy = Counter[str]()
+        """The usable instances of each version that are not suspect."""
+        self._claims = Counter[Claim]()
         self._zones = defaultdict[str, set[str]](set)
         self.add(records)
 
@@ -59,14 +59,23 @@ class Fleet:
                 version, zone, instance.incarnation, is_usable, record.suspect, is_critical
             )
             if record.health != "draining":
-                first = self.arrivals.get(version, instance.incarnation)
-                self.arrivals[version] = min(first, instance.incarnation)
+                self.running[version] += is_usable
             if is_usable:
-                since_ms = self.usable_since_ms.get(version, 0)
-                self.usable_since_ms[version] = max(since_ms, record.since_ms)
-                self.usable[version] += 1
                 self.healthy[version] += not record.suspect
+                self._claims[claim_of(record)] += 1
                 self._zones[version].add(zone)
+
+    def shares(self, rule: RoutingRule) -> dict[str, float]:
+        """Return the percentage of the calls that each running version gets."""
+        preference, called = Preference(rule), Counter[str]()
+        for claim in self._claims:
+            preference.add_claim(claim)
+        for claim, count in self._claims.items():
+            if preference.uses(claim) and preference.prefers(version := claim[0]):
+                called[version] += count
+        parts = rule.shares_among(called) or called
+        total = sum(parts.values()) or 1
+        return {each: round(100 * parts.get(each, 0) / total, 2) for each in self.running}
 
     def zone_of(self, row: InstanceCounts) -> str:
         """Return the zone that has served a row. Some sources name only the version."""
@@ -79,19 +88,14 @@ class Fleet:
         return zones.pop() if len(zones) == 1 else _UNKNOWN_ZONE
 
 
-def count_of(versions: Iterable[str], counts: Counter[str]) -> int:
-    """Return the number of instances of some versions."""
-    return sum(counts[each] for each in versions)
-
-
 class Restarts:
     """Counts how often the instances of some versions crash, fail their checks or are replaced.
 
     A suspect instance may only have lost the registry, so it counts only if another replaces it.
     """
 
-    def __init__(self, versions: Collection[str]) -> None:
-        self._versions = versions
+    def __init__(self, includes: Callable[[str], bool]) -> None:
+        self._includes = includes
         self._healthy = set[_Process]()
         self._missing: dict[_Process, int] = {}
         """The time until which each instance that has left can be replaced."""
@@ -103,7 +107,7 @@ class Restarts:
 
     def note_crash(self, last: Record) -> None:
         """Count a crash that a provider has reported, even if no fleet has listed the instance."""
-        if last.instance.version in self._versions:
+        if self._includes(last.instance.version):
             process = last.instance.id, last.instance.incarnation
             # An instance that has failed its checks is already counted.
             self.count += last.health != "critical" or process in self._healthy
@@ -116,7 +120,7 @@ class Restarts:
         healthy = {
             (name, each.incarnation)
             for name, each in fleet.members.items()
-            if each.version in self._versions and each.is_usable and not each.is_suspect
+            if self._includes(each.version) and each.is_usable and not each.is_suspect
         }
         self._crashed &= healthy
         healthy -= self._crashed
@@ -140,8 +144,9 @@ class Restarts:
 class Sampler:
     """Labels the rows of a report with their path, and with the warm-up of their instance."""
 
-    def __init__(self, rollout: Rollout) -> None:
-        self._rollout = rollout
+    def __init__(self, rule: RoutingRule) -> None:
+        assert rule.rollout is not None
+        self._rollout, self._is_old = rule.rollout, rule.accepts
         self._first_ms: dict[InstanceId, int] = {}
         """The time of each new instance's first report. The id "" stands for unnamed instances."""
         self._called, self._served = Counter[InstanceId](), Counter[InstanceId]()
@@ -153,10 +158,10 @@ class Sampler:
             self._first_ms.pop(name, None)
             del self._called[name], self._served[name]
 
-    def samples(
+    def take(
         self, rows: Sequence[InstanceCounts], fleet: Fleet, now_ms: int, *, is_provider: bool
     ) -> list[Sample]:
-        """Return the samples for a report that has only rows of the new and the old versions."""
+        """Return the samples for the rows of a report, and advance the warm-up by their calls."""
         version, zones = self._rollout.version, [fleet.zone_of(row) for row in rows]
         old_calls = Counter[str]()
         for row, zone in zip(rows, zones, strict=True):
@@ -165,8 +170,8 @@ class Sampler:
         # A report does not name its consumer's zone, but consumers prefer their own.
         origin = max(old_calls, key=old_calls.__getitem__, default=None)
         if origin is None:
-            origin = fleet.only_zone(self._rollout.baseline)
-        return [
+            origin = fleet.only_zone(filter(self._is_old, fleet.running))
+        samples = [
             Sample(
                 row.version == version,
                 ("" if is_provider else origin, zone),
@@ -175,17 +180,15 @@ class Sampler:
             )
             for row, zone in zip(rows, zones, strict=True)
         ]
-
-    def count(self, rows: Iterable[InstanceCounts], now_ms: int, *, is_provider: bool) -> None:
-        """Advance the warm-up by the calls in a report that can be believed."""
         for row in rows:
-            if row.version == self._rollout.version:
+            if row.version == version:
                 self._first_ms.setdefault(row.id, now_ms)
                 (self._served if is_provider else self._called)[row.id] += row.counts.requests
+        return samples
 
     def _warmth(self, name: InstanceId, fleet: Fleet, now_ms: int) -> Warmth:
         if now_ms - self._first_ms.get(name, now_ms) < self._rollout.plan.warm_up_ms:
             return "ignored"
-        instances = 1 if name else max(1, fleet.usable[self._rollout.version])
+        instances = 1 if name else max(1, fleet.running[self._rollout.version])
         calls = max(self._called[name], self._served[name])
         return "cold" if calls < COLD_CALLS * instances else "warm"

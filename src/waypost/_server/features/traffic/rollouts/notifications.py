@@ -1,4 +1,4 @@
-"""Send each change of a rollout's step or state, and each held version, to a webhook.
+"""Send each change of a rollout's step or state to a webhook.
 
 Every node derives the notifications from the log, so the author of a change does not matter, and a
 delivery never delays a rollout. Only the coordinator sends them, one at a time for each service. It
@@ -18,12 +18,15 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._protocol.routing import Rollout, RoutingRule, held_text, step_text
+from waypost._protocol.routing import Rollout, RoutingRule, rollout_text
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
+from waypost._server.features.traffic.rollouts.controller import RolloutController
+from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import in_slices
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
@@ -44,18 +47,8 @@ _REVIEW_NS: Final = 1_000_000_000
 """How often the queues are checked for expiry and for a new coordinator, which is not urgent."""
 
 _Event = Literal[
-    "started", "step", "paused", "resumed", "completed", "rolled_back", "aborted", "held"
+    "started", "step", "paused", "resumed", "completed", "rolled_back", "aborted", "canceled"
 ]
-_PHRASES: Final[dict[_Event, str]] = {
-    "started": "has started",
-    "step": "has begun a step",
-    "paused": "was paused",
-    "resumed": "was resumed",
-    "completed": "has completed",
-    "rolled_back": "was rolled back",
-    "aborted": "was aborted",
-    "held": "holds a version back",
-}
 _encode: Final = msgspec.msgpack.encode
 _decode_finished: Final = msgspec.msgpack.Decoder(tuple[ServiceName, Revision]).decode
 
@@ -63,14 +56,10 @@ _decode_finished: Final = msgspec.msgpack.Decoder(tuple[ServiceName, Revision]).
 class _Notification(NamedTuple):
     event: _Event
     rule: RoutingRule
-    url: str
-    origin: str
-    at_ms: int
+    rollout: Rollout
     account: str
     is_inherited: bool
     """Whether another coordinator may have sent it."""
-    held: tuple[str, ...] = ()
-    """The versions that the event "held" is about."""
 
 
 class _Outbox:
@@ -87,12 +76,11 @@ class _Outbox:
 class Notifications:
     """The notifications of one node."""
 
-    def __init__(self, node: Node, webhooks: Webhooks) -> None:
-        self._node, self._webhooks = node, webhooks
+    def __init__(self, node: Node, controller: RolloutController, webhooks: Webhooks) -> None:
+        self._node, self._controller, self._webhooks = node, controller, webhooks
         self._channel = node.peers.channel("rollout-notified", self._exchange_finished)
         self._latest: dict[ServiceName, Rollout] = {}
         """The current rollouts that have a webhook."""
-        self._held: dict[ServiceName, tuple[str, ...]] = {}
         self._outboxes: dict[ServiceName, _Outbox] = {}
         self._queued, self._slots = SharedLimit(QUEUED_MAX), Slots(SharedLimit(REQUESTS_MAX))
         self._results = Counter(delivered=0, failed=0)
@@ -118,27 +106,17 @@ class Notifications:
         self, services: Collection[ServiceName], *, is_starting: bool = False
     ) -> None:
         catalog = self._node.catalog
-        if not (catalog.routing_rules or self._latest or self._held):
+        if not (catalog.routing_rules or self._latest):
             return
         for service in services:
             rule, before = catalog.routing_rules.get(service), self._latest.pop(service, None)
-            was_held = self._held.pop(service, ())
-            if rule is None:
+            if rule is None or (rollout := rule.rollout) is None or not rollout.plan.notify_url:
                 continue
-            account = catalog.owners.owner_of((ROUTING, service))
-            sender = account, is_starting or not self._is_sender
-            if (rollout := rule.rollout) is not None and (url := rollout.plan.notify_url):
-                self._latest[service], at_ms = rollout, rollout.since_ms
-                if (event := _transition(before, rollout)) and not self._is_expired(at_ms):
-                    target = url, rollout.origin
-                    self._add(service, _Notification(event, rule, *target, at_ms, *sender))
-            if rule.held:
-                self._held[service] = rule.held
-                held = tuple(version for version in rule.held if version not in was_held)
-                url = catalog.declarations.plan_of(service).notify_url
-                if held and url and not is_starting:
-                    target, at_ms = (url, catalog.declarations.origin_of(service)), self._now_ms
-                    self._add(service, _Notification("held", rule, *target, at_ms, *sender, held))
+            self._latest[service] = rollout
+            if (event := _transition(before, rollout)) and not self._is_expired(rollout.since_ms):
+                account = catalog.owners.owner_of((ROUTING, service))
+                is_inherited = is_starting or not self._is_sender
+                self._add(service, _Notification(event, rule, rollout, account, is_inherited))
 
     def _is_expired(self, at_ms: int) -> bool:
         return self._now_ms - at_ms > RETAINED_MS
@@ -206,17 +184,17 @@ class Notifications:
         self, service: ServiceName, outbox: _Outbox, notification: _Notification
     ) -> str | None:
         """Return "" after a delivery, the last failure, or None if this node must not send it."""
-        body = _body_of(service, notification)
         ACCOUNT.set(notification.account)
-        failure = ""
+        body = _body_of(service, notification, await in_slices(self._controller.fleet_of(service)))
+        rollout, failure = notification.rollout, ""
         for delay_s in (0, *RETRY_DELAYS_S):
             await asyncio.sleep(delay_s)
             async with self._slots.hold(notification.account):
                 if not (self._is_sender and outbox.queue and outbox.queue[0] is notification):
                     return None
-                if self._is_expired(notification.at_ms):
+                if self._is_expired(rollout.since_ms):
                     return failure or "It has waited too long."
-                failure = await self._webhooks.post(notification.url, notification.origin, body)
+                failure = await self._webhooks.post(rollout.plan.notify_url, rollout.origin, body)
             if not failure:
                 break
         return failure
@@ -224,8 +202,10 @@ class Notifications:
     def _count(self, service: ServiceName, notification: _Notification, failure: str) -> None:
         self._results["failed" if failure else "delivered"] += 1
         if failure:
-            phrase = _PHRASES[notification.event]
-            log.warning("Cannot report that the rollout of %s %s. %s", service, phrase, failure)
+            event = notification.event
+            log.warning(
+                "Cannot report the event %r of the rollout of %s. %s", event, service, failure
+            )
 
     def _finish(self, outbox: _Outbox, revision: Revision) -> None:
         outbox.finished = max(outbox.finished, revision)
@@ -256,22 +236,12 @@ def _transition(before: Rollout | None, rollout: Rollout) -> _Event | None:
     return "resumed" if before.state == "paused" else "step"
 
 
-def _body_of(service: ServiceName, notification: _Notification) -> bytes:
-    event, rule, held = notification.event, notification.rule, notification.held
-    if event == "held":
-        about = {"service": service, "versions": held}
-        text = held_text(service, held)
-        return msgspec.json.encode(
-            {"text": text, "event": event, "revision": rule.revision} | about
-        )
-    rollout = rule.rollout
-    assert rollout is not None
-    status = status_of(service, rule, rollout.since_ms).anonymous()
+def _body_of(service: ServiceName, notification: _Notification, fleet: Fleet) -> bytes:
+    event, rule, rollout = notification.event, notification.rule, notification.rollout
+    status = status_of(service, rule, fleet).anonymous()
     text = (
-        f"The rollout of {service} {rollout.version} {_PHRASES[event]}. Its share is "
-        f"{status.shares.get(rollout.version, 0):g}% {step_text(rollout)}."
+        f"Rollout of {service} {rollout.version}: {rollout_text(rollout)} {status.warning}".strip()
     )
-    text = " ".join(filter(None, (text, status.why, status.warning)))
     return msgspec.json.encode(
         {"text": text, "event": event, "revision": rule.revision, "rollout": status}
     )

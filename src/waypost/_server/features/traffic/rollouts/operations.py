@@ -1,6 +1,6 @@
-"""Start, pause, resume and abort rollouts, and read their status.
+"""Start, pause, resume, abort and promote rollouts, and read their status.
 
-Every action is idempotent, so a client may retry it, and a pipeline may run its command again.
+A client may retry any action. Starting a rollout again has no effect while it is active.
 """
 
 import re
@@ -12,25 +12,18 @@ from msgspec.structs import asdict, replace
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.rollout_plan import validate_plan
 from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.routing import RoutingRule, validate_rule
+from waypost._server.catalog.rollouts import Running, begun, in_state, overtaken, started
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
-from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.start import started
-from waypost._server.features.traffic.rollouts.transitions import (
-    in_state,
-    within_capacity,
-)
-from waypost._server.features.traffic.rollouts.verdicts import PAUSED
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
 from waypost._server.features.traffic.store import TrafficStore
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, origin_of, require
 from waypost._server.registry.node import Node
-from waypost._server.runtime.chunking import in_slices
+from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost._server.tenants import tenant_of
 from waypost.errors import Invalid, Rejected, UnknownRollout
 from waypost.model import ServiceName, validate_service
-from waypost.model._limits import RULE_ITEMS_MAX
 
 _ATTEMPTS: Final = 3
 """How often an action is tried if the rule keeps changing. Even one such conflict is rare."""
@@ -59,50 +52,33 @@ class RolloutOperations:
             Invalid: The service name, the version or the plan is invalid, or a webhook is blocked.
             Denied: The principal may not resolve the service, or may not operate it.
             UnknownRollout: The service has no rollout.
-            Rejected: The action does not fit the rollout's state, or reports are switched off.
+            Rejected: The action does not fit the rollout's state.
         """
         service = validate_service(request.service)
-        if request.action == "status":
-            await self._node.barrier()  # A stale "completed" could let a pipeline go on.
-        elif request.action == "start":
-            fleet = await self._scan(service)
-            request = self._completed(replace(request, service=service))
-            if not self._node.settings.collects_traffic:
-                raise Rejected(
-                    "A rollout needs traffic reports, which this node does not collect. Start "
-                    "the nodes without --no-traffic, or set a split."
-                )
-            origin = await self._admit_webhooks(service, request, client)
-            now_ms = self._controller.now_ms
-            await self._update(
-                service, lambda rule: started(request, rule, fleet, self._store, origin, now_ms)
-            )
-        else:
-            fleet = await self._scan(service)
-            await self._update(service, lambda rule: self._act(request, rule, fleet))
+        request = replace(request, service=service)
         if request.action != "status":
-            await self._controller.decide_now(service)
-        rule = self._routing.get(service)
-        if rule is None or rule.rollout is None:
+            require(SetRouting(service, None))
+        await self._node.barrier()  # A stale "completed" could let a pipeline go on.
+        if request.action == "start":
+            await self._start(self._completed(request), client)
+        elif request.action != "status":
+            await self._update(service, lambda rule, _: self._act(request, rule))
+        if self._routing.get(service) is None or (status := await self._status(service)) is None:
             raise _unknown(service)
-        status = self._status(service, rule)
-        return _with_witness_warning(status, rule.rollout) if request.action == "start" else status
+        return self._with_warning(status) if request.action == "start" else status
 
     async def listed(self) -> RolloutList:
         """Return the latest rollout of each service that the principal may resolve."""
         await self._node.barrier()
         rules = await self._routing.visible_rules()
         # If the list is too long, the rollouts that have ended are left out first.
-        statuses = (
-            self._status(service, rule)
-            for is_active in (True, False)
-            for service, rule in rules
-            if rule.rollout is not None and rule.rollout.is_active == is_active
-        )
-        return RolloutList(*await take_listed(statuses))
+        rules.sort(key=lambda each: each[1].active_rollout is None)
+        statuses = [await self._status(service) async for service, _ in cooperatively(rules)]
+        return RolloutList(*await take_listed(filter(None, statuses)))
 
-    def _status(self, service: ServiceName, rule: RoutingRule) -> RolloutStatus:
-        status = self._controller.status(service, rule)
+    async def _status(self, service: ServiceName) -> RolloutStatus | None:
+        if (status := await in_slices(self._controller.status(service))) is None:
+            return None
         if not is_allowed(SetRouting(service, None)):
             return status.anonymous()
         # Pipelines log the status, and the path of a webhook is often its only credential.
@@ -110,24 +86,44 @@ class RolloutOperations:
         return replace(status, check_url=check_url, notify_url=notify_url)
 
     async def _update(
-        self, service: ServiceName, change: Callable[[RoutingRule | None], RoutingRule]
+        self, service: ServiceName, change: Callable[[RoutingRule, Running], RoutingRule]
     ) -> None:
-        """Store ``change(rule)`` unless it is the same rule, and repeat that after a conflict."""
+        """Store the result of ``change`` unless it is the same rule. Retry after a conflict."""
         for attempts_left in reversed(range(_ATTEMPTS)):
-            before = self._routing.get(service)
+            before = self._routing.get(service) or RoutingRule()
+            fleet = await in_slices(self._controller.fleet_of(service))
             try:
-                if (rule := change(before)) is not before:
-                    await self._routing.write(service, rule, before.revision if before else 0)
+                if (rule := change(before, fleet.running)) is not before:
+                    await self._routing.write(service, rule, before.revision)
                 return
             except Rejected:
                 await self._node.barrier()
-                if not attempts_left or self._routing.get(service) == before:
+                if not attempts_left or (self._routing.get(service) or RoutingRule()) == before:
                     raise
 
-    async def _scan(self, service: ServiceName) -> Fleet:
-        require(SetRouting(service, None))
-        await self._node.barrier()
-        return await in_slices(self._controller.scan(service))
+    async def _start(self, request: RolloutRequest, client: str) -> None:
+        service, version, plan = request.service, request.version, request.plan
+        origin = await self._admit_webhooks(service, request, client)
+        now_ms = self._controller.now_ms
+
+        def end_other(rule: RoutingRule, running: Running) -> RoutingRule:
+            return overtaken(rule, version, running, now_ms)
+
+        def start(rule: RoutingRule, running: Running) -> RoutingRule:
+            active = rule.active_rollout
+            if active is not None and (active.version, active.plan) == (version, plan):
+                return rule
+            rule = started(
+                replace(end_other(rule, running), shares={}), version, plan, origin, now_ms
+            )
+            if version not in running:
+                return rule
+            return self._controller.with_callers(service, begun(rule, running, now_ms))
+
+        # An invalid request must not end the other rollout, whose end has its own history entry.
+        validate_rule(started(RoutingRule(), version, plan, origin, now_ms))
+        await self._update(service, end_other)
+        await self._update(service, start)
 
     def _completed(self, request: RolloutRequest) -> RolloutRequest:
         """Return a start with the declared values for its omitted fields, or raise ``Invalid``."""
@@ -157,44 +153,58 @@ class RolloutOperations:
                 await self._webhooks.validate(url, origin, field)
         return origin
 
-    def _act(self, request: RolloutRequest, rule: RoutingRule | None, fleet: Fleet) -> RoutingRule:
-        if rule is None or (rollout := rule.rollout) is None:
+    def _act(self, request: RolloutRequest, rule: RoutingRule) -> RoutingRule:
+        now_ms, latest = self._controller.now_ms, rule.rollout
+        if request.action == "promote" and request.version not in ("", latest and latest.version):
+            if latest is not None and latest.is_active:
+                raise Rejected(
+                    f"Version {latest.version} is being rolled out. Abort or promote it first."
+                )
+            declarations, service = self._node.catalog.declarations, request.service
+            plan, origin = declarations.plan_of(service), declarations.origin_of(service)
+            rule = started(rule, request.version, plan, origin, now_ms)
+        if (rollout := rule.rollout) is None:
             raise _unknown(request.service)
-        now_ms = self._controller.now_ms
         match request.action, rollout.state:
-            case ("pause", "paused") | ("resume", "running") | ("abort", "aborted" | "rolled_back"):
+            case ("pause", "paused") | ("resume", "running") | ("promote", "completed"):
+                return rule
+            case "abort", "aborted" | "rolled_back":
                 return rule
             case "pause", "running":
-                return in_state(rule, "paused", PAUSED, now_ms)
+                return in_state(rule, "paused", "An operator paused the rollout.", now_ms)
             case "resume", "paused":
-                overruled = (*rollout.overruled, *filter(None, [rollout.disputed_by]))
-                ends_ms = max(now_ms + rollout.plan.allowed_ms, rollout.ends_ms + 1)
-                rollout = replace(rollout, overruled=overruled[-RULE_ITEMS_MAX:], ends_ms=ends_ms)
-                return in_state(replace(rule, rollout=rollout), "running", "", now_ms)
+                rule = rule.with_rollout(resumptions=rollout.resumptions + 1, has_failed=False)
+                return in_state(rule, "running", "", now_ms)
             case "abort", "running" | "paused":
-                aborted = in_state(rule, "aborted", "An operator aborted the rollout.", now_ms)
-                return within_capacity(aborted, rule.shares[rollout.version], fleet.usable)
+                return in_state(rule, "aborted", "An operator aborted the rollout.", now_ms)
+            case "promote", _:
+                why = "An operator accepted the version."
+                return in_state(rule, "completed", why, now_ms, label="promoted")
             case _:
                 raise Rejected(
-                    f"The rollout of version {rollout.version} has already ended. Start another "
-                    "rollout, or set a split."
+                    f"The rollout of version {rollout.version} has already ended. To go back, "
+                    "deploy the old version again, or set a split if it still runs."
                 )
 
+    def _with_warning(self, status: RolloutStatus) -> RolloutStatus:
+        """Warn if a rollout that has just started may not be measured.
 
-def _with_witness_warning(status: RolloutStatus, rollout: Rollout) -> RolloutStatus:
-    """Warn of the named witnesses that were not calling the service, which may be misspelled.
-
-    The warning is not stored, because only operators may see the names. It does not say whether an
-    identity exists, because only admins may know that.
-    """
-    silent = [name for name in status.witnesses if tenant_of(name) not in rollout.callers]
-    if not (silent and rollout.is_active):
-        return status
-    warning = (
-        f"No calls from the witness {' or '.join(map(repr, silent))} were reported in the hour "
-        "before the rollout. Check that each name is an identity or @RULE that calls the service."
-    )
-    return replace(status, warning=f"{status.warning} {warning}".strip())
+        The warning does not say whether a witness exists, because only admins may know that.
+        """
+        callers, warning = self._store.callers_of(status.service), ""
+        if not self._node.settings.collects_traffic:
+            warning = "The node runs with --no-traffic, so the version will not be measured."
+        elif silent := [name for name in status.witnesses if tenant_of(name) not in callers]:
+            warning = (
+                f"No calls from the witness {' or '.join(map(repr, silent))} were reported in the "
+                "last hour. Check that each name is an identity or @RULE that calls the service."
+            )
+        elif not self._store.is_reported(status.service):
+            warning = (
+                "No calls are being reported, so the version may not be measured. If the service "
+                "has calls, add the server hook, or pass a gateway's log to 'waypost report'."
+            )
+        return replace(status, warning=warning)
 
 
 def _only_host(url: str) -> str:

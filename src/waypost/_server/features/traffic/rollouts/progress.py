@@ -1,6 +1,7 @@
-"""Decide when a rollout takes its next step, waits, pauses or rolls back.
+"""Decide when a canary takes its next step, is accepted or is rejected.
 
-Only evidence moves a rollout forward. Without evidence, the rollout fails.
+Time moves a rollout forward, and only a fault stops it. The amount of evidence decides only whether
+an accepted version is labeled "passed" or "not measured".
 
 A decision is a new routing rule, which the caller writes. The rule holds everything that must
 survive a restart. A node that starts during a rollout collects new evidence, and holds the step
@@ -8,48 +9,26 @@ again.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
 from waypost._protocol.durations import format_duration
 from waypost._protocol.rollouts import RolloutStatus
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
-from waypost._server.catalog.restores import WHY_PAUSED
+from waypost._server.catalog.rollouts import in_state
 from waypost._server.features.traffic.rollouts import verdicts
-from waypost._server.features.traffic.rollouts.comparison import BROKEN_SHARE
-from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler, count_of
-from waypost._server.features.traffic.rollouts.observation import COVERED_MS_MAX, Observation
-from waypost._server.features.traffic.rollouts.transitions import (
-    at_step,
-    in_state,
-    instances_needed,
-    within_capacity,
-)
-from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Finding, Witnesses
+from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler
+from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Witnesses
 from waypost._server.features.traffic.sums import Sums, merge
 from waypost._server.tenants import tenant_of
 from waypost.model import Record
 
 CALLS_MIN: Final = 50
-"""The number of calls that the new version must serve without an error in each step.
+"""The number of calls that a canary must serve without an error to be labeled "passed".
 
 A version that fails a fifth of its calls is very unlikely to look good for this many calls.
-"""
-OLD_CALLS_MIN: Final = 10
-"""The number of calls to the old version in each step. Fewer cannot reveal an overload."""
-WITNESS_CALLS_PER_S: Final = 5 / 60
-"""The rate of calls to the new version from which other callers can contradict a tenant.
-
-At a lower rate, a bad version would stay for minutes before they could see the fault.
-"""
-DISPUTE_MS_MAX: Final = 30_000
-"""How long a tenant's calls may keep failing while the rollout waits for other evidence."""
-DOUBT_MS_MAX: Final = 300_000
-"""How long one tenant's doubt may delay a rollout before it counts as a dispute.
-
-Bad luck is outweighed sooner. Without a limit, a tenant could force a rollback at the deadline.
 """
 RESTARTS_MAX: Final = 3
 """The restarts that fail a version. One or two can be the fault of a machine."""
@@ -57,21 +36,14 @@ RESTARTED_SHARE_MAX: Final = 0.25
 """The restarts per instance that fail a large fleet, which always has some restarts."""
 CHECK_FAILURES_MAX: Final = 3
 """The consecutive failures of the external check that fail a version. One can be a timeout."""
-_HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000)
-"""The time after which every active consumer has reported, even if a report was delayed."""
 _TICK_MS_MAX: Final = 3_000
 """The most time that one decision accounts for. In a longer gap, the node has observed nothing."""
+_HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000) + _TICK_MS_MAX
+"""The time after which every active consumer has reported, even if a report was delayed."""
 
 
-class _Failure(NamedTuple):
-    why: str
-    witnesses: tuple[str, ...] = ()
-    is_broken: bool = False
-    """Whether the version cannot be left with any calls, even if the old one has shrunk."""
-
-
-class _Step:
-    """The calls to the new or the old version in the current step, which are only displayed."""
+class _Calls:
+    """The calls to the new or the old version, which are only displayed."""
 
     def __init__(self) -> None:
         self.called, self.served = Sums(is_counter=True), Sums(is_counter=True)
@@ -84,87 +56,75 @@ class _Step:
 
 
 class Progress:
-    """One node's observations of an active rollout, since it started or was last resumed."""
+    """One node's observations of a canary, since it registered or its rollout was last resumed."""
 
     def __init__(self, rule: RoutingRule, now_ms: int, may_operate: Callable[[str], bool]) -> None:
-        """``may_operate`` returns True for the identities that could set the split themselves."""
+        """``may_operate`` returns True for the identities that could abort the rollout anyway."""
         rollout = rule.rollout
         assert rollout is not None
-        self._rule, self.rollout = rule, rollout
-        self._decided_ms = now_ms
-        self._began_ms = now_ms
-        """The time from which this node has compared calls."""
-        self._fleet, self._sampler = Fleet(), Sampler(rollout)
-        self._witnesses = Witnesses(rollout, may_operate)
-        self._observation = Observation(has_warm_up=rollout.plan.warm_up_ms > 0)
-        self._restarts = Restarts([rollout.version]), Restarts(rollout.baseline)
-        self._new, self._old = _Step(), _Step()
-        self._absent_ms = 0
-        """The time since the new version last had a usable instance."""
-        self._accused_ms: int | None = None
-        """The time at which one tenant proved a fault that no other witness has confirmed."""
-        self._doubted_ms = 0
-        """The time for which the doubt of exactly one witness has delayed the next step."""
-        self._has_unbelieved = False
-        """Whether a consumer has reported that is not heard, or is not credible."""
+        self._rule, self.rollout, self._may_operate = rule, rollout, may_operate
+        self._began_ms = self._decided_ms = now_ms
+        self._fleet, self._sampler = Fleet(), Sampler(rule)
+        self._witnesses = Witnesses(rollout.plan)
+        self._restarts = Restarts(lambda each: each == rollout.version), Restarts(rule.accepts)
+        self._new, self._old = _Calls(), _Calls()
+        self._healthy_ms = rollout.plan.end_of(rollout.step - 1) if rollout.step else 0
+        """The time for which the canary has had a healthy instance."""
+        self._unhealthy_ms = 0
+        """The time since the canary last had a healthy instance."""
+        self._share, self._rising_until_ms = 0.0, 0
+        """The canary's share in percent, and the time until which reports can span a rise."""
         self._check_failures, self._check_failure = 0, ""
         self._is_checked = False
         """Whether the latest external check has passed, and belongs to this step."""
-        self._waiting, self._needed = "", 0
 
     @property
-    def share(self) -> float:
-        """The new version's share in percent, which is 0 until the first step begins."""
-        return self._rule.shares[self.rollout.version]
+    def is_healthy(self) -> bool:
+        """Whether the canary has a healthy instance."""
+        return self._fleet.healthy[self.rollout.version] > 0
 
     def follow(self, rule: RoutingRule) -> None:
         """Continue with a later rule of the same rollout."""
         assert rule.rollout is not None
-        if not self.share:
-            self._began_ms = self._decided_ms
-        is_next_step = rule.rollout.step != self.rollout.step
-        self._rule, self.rollout, self._waiting, self._needed = rule, rule.rollout, "", 0
-        self._witnesses.follow(rule.rollout)
-        if is_next_step:
+        if rule.rollout.step != self.rollout.step:
             self._witnesses.begin_step()
-            self._witnesses.count_again()
-            self._observation.hold_again()
-            self._new, self._old, self._is_checked = _Step(), _Step(), False
+            self._healthy_ms = rule.rollout.plan.end_of(rule.rollout.step - 1)
+            self._is_checked = False
+        self._rule, self.rollout = rule, rule.rollout
 
     def add(self, identity: str, rows: Sequence[InstanceCounts], source: TrafficSource) -> None:
         """Add a report."""
-        rollout, witnesses, now_ms = self.rollout, self._witnesses, self._decided_ms
-        rows = [
-            row
-            for row in rows
-            if (row.version == rollout.version or row.version in rollout.baseline)
-            and not row.is_marked
-        ]
-        if not (rows and self.share):
+        is_provider, rejected = source == "provider", self._rule.rejected
+        if not (is_provider or self._is_witness(identity)):
             return
-        is_provider = source == "provider"
-        is_heard = is_provider or witnesses.hears(identity)
-        is_believed = is_provider or (is_heard and witnesses.is_credible(identity))
-        self._has_unbelieved |= not is_believed
-        if not is_heard:
-            return
-        samples = self._sampler.samples(rows, self._fleet, now_ms, is_provider=is_provider)
+        rows = [row for row in rows if row.version not in rejected and not row.is_marked]
+        samples = self._sampler.take(rows, self._fleet, self._decided_ms, is_provider=is_provider)
         for each in samples:
             (self._new if each.is_new else self._old).add(each.counts, source)
-        if is_provider:
-            witnesses.add_served(samples, self.share)
-        else:
-            witnesses.add_called(identity, samples)
-        if is_believed:
-            self._sampler.count(rows, now_ms, is_provider=is_provider)
-            # Only named witnesses can pass a step, and a disputing tenant avoids the new version.
-            if not (rollout.plan.witnesses if is_provider else _disputes(identity, rollout)):
-                self._observation.add(samples, self.share)
+        self._witnesses.add(PROVIDERS if is_provider else identity, samples)
+
+    def _is_witness(self, identity: str) -> bool:
+        tenant, callers = tenant_of(identity), self.rollout.callers
+        if named := self.rollout.plan.witnesses:
+            return identity in named or tenant in named
+        return callers is None or tenant in callers or self._may_operate(identity)
 
     def note_check(self, failure: str) -> None:
         """Add a result of the external check: the reason why it failed, or "" if it passed."""
         self._check_failures = self._check_failures + 1 if failure else 0
         self._check_failure, self._is_checked = failure, not failure
+
+    def note_crash(self, last: Record) -> None:
+        """Count a crash that an instance's provider has reported."""
+        for restarts in self._restarts:
+            restarts.note_crash(last)
+
+    def see(self, fleet: Fleet) -> None:
+        """Take note of the service's current instances."""
+        if fleet is not self._fleet:
+            self._fleet, (new, old) = fleet, self._restarts
+            self._sampler.retain(fleet, new.observe(fleet, self._decided_ms))
+            old.observe(fleet, self._decided_ms)
 
     def decide(self, now_ms: int, fleet: Fleet) -> RoutingRule | None:
         """Return the rule that should replace the current one, or None to keep it.
@@ -173,81 +133,53 @@ class Progress:
         object for as long as they do not change.
         """
         self._observe(now_ms, fleet)
-        rule, rollout = self._rule, self.rollout
-        fault = self._fault(now_ms)
-        if failure := fault or self._timeout(now_ms):
-            return self._failed(failure, now_ms, is_fault=fault is not None)
-        if not rollout.disputed_by and (accuser := self._contradicted_tenant(now_ms)):
-            witnesses = accuser, *self._witnesses.in_favor(without=accuser)
-            return in_state(rule, "paused", verdicts.DISPUTED, now_ms, witnesses, accuser)
-        if rollout.state != "running":
+        rule, rollout, plan = self._rule, self.rollout, self.rollout.plan
+        if not rollout.has_failed and (ended := self._after_fault() or self._after_absence()):
+            return ended
+        if (gone := self._gone_percent()) > rollout.limit:
+            return rule.with_rollout(limit=gone)
+        if rollout.state == "paused" or self._hold_left_ms() or self._obstacle():
             return None
-        self._needed = 0
-        self._waiting = self._obstacle()
-        if self._waiting or (self.share and self._observation.held_ms < rollout.plan.hold_ms):
-            return None
-        if not self.share:
-            return at_step(rule, 0, now_ms)
-        if rollout.step + 1 < len(rollout.plan.steps):
-            return at_step(rule, rollout.step + 1, now_ms, self._witnesses.in_favor())
-        why = f"Every step passed. {self._coverage()}"
-        return in_state(rule, "completed", why, now_ms, self._witnesses.in_favor())
+        if (step := rollout.step + 1) < len(plan.steps):
+            limit = max(rollout.limit, plan.steps[step])
+            return rule.with_rollout(step=step, limit=limit, since_ms=now_ms)
+        return self._after_holds()
 
-    def status(self, service: str, now_ms: int) -> RolloutStatus:
-        """Return the rollout with the figures of its current step."""
-        rollout, observation = self.rollout, self._observation
-        held_ms = observation.held_ms + observation.pending_ms * (not self._waiting)
-        warning = "" if observation.has_reports else rollout.warning
+    def status(self, service: str) -> RolloutStatus:
+        """Return the rollout with its figures."""
+        is_running = self.rollout.state == "running"
         return replace(
-            verdicts.status_of(service, self._rule, now_ms),
-            waiting=self._waiting,
-            warning=self._blind_spot() if observation.blind_ms >= COVERED_MS_MAX else warning,
-            hold_left_ms=max(0, rollout.plan.hold_ms - held_ms) * (rollout.state == "running"),
-            instances_needed=self._needed,
+            verdicts.status_of(service, self._rule, self._fleet),
+            waiting=self._obstacle() if is_running else "",
+            hold_left_ms=self._hold_left_ms() if is_running else 0,
             new=verdicts.figures_of(self._new.merged()),
             old=verdicts.figures_of(self._old.merged()),
         )
 
     # Observations
 
-    def note_crash(self, last: Record) -> None:
-        """Count a crash that an instance's provider has reported."""
-        before = self._restarts[0].count
-        for restarts in self._restarts:
-            restarts.note_crash(last)
-        self._hold_again_after_restarts(before)
-
-    def _hold_again_after_restarts(self, before: int) -> None:
-        if self._restarts[0].count > before and self._excess_restarts() >= 1 / RESTARTS_MAX:
-            self._observation.hold_again()
-
     def _observe(self, now_ms: int, fleet: Fleet) -> None:
-        rollout, elapsed_ms = self.rollout, min(max(now_ms - self._decided_ms, 0), _TICK_MS_MAX)
+        elapsed_ms = min(max(now_ms - self._decided_ms, 0), _TICK_MS_MAX)
         self._decided_ms = now_ms
-        if fleet is not self._fleet:
-            self._fleet, (new, old), before = fleet, self._restarts, self._restarts[0].count
-            self._sampler.retain(fleet, new.observe(fleet, now_ms))
-            old.observe(fleet, now_ms)
-            self._hold_again_after_restarts(before)
-        has_instance = fleet.usable[rollout.version] > 0
-        self._absent_ms = 0 if has_instance else self._absent_ms + elapsed_ms
-        is_healthy = not self._shortage(rollout.step)
-        if self.share and has_instance:
-            self._observation.advance(elapsed_ms, is_healthy=is_healthy)
-        has_risen = rollout.step > 0 and now_ms - rollout.since_ms <= _HEARD_ALL_MS + _TICK_MS_MAX
-        self._witnesses.update((now_ms - self._began_ms) / 1000, self.share * has_risen)
-        # A report that arrives early in a step has calls from the step before. And if the old
-        # version may be dead, any version looks good in comparison with it.
-        is_early = rollout.step and now_ms - rollout.since_ms <= REPORT_S * 1000
-        if is_early or not (is_healthy and has_instance):
-            self._witnesses.count_again()
-        if self._witnesses.finding is None:
-            self._accused_ms = None
-        elif self._accused_ms is None:
-            self._accused_ms = now_ms
-        is_due = self._observation.held_ms >= rollout.plan.hold_ms
-        is_delayed = is_due and len(self._witnesses.doubters) == 1
-        self._doubted_ms = self._doubted_ms + elapsed_ms if is_delayed else 0
+        self.see(fleet)
+        if self.is_healthy:
+            self._healthy_ms += elapsed_ms
+            self._unhealthy_ms = 0
+        else:
+            self._unhealthy_ms += elapsed_ms
+        share = fleet.shares(self._rule).get(self.rollout.version, 0)
+        if share > self._share > 0:
+            self._rising_until_ms = now_ms + _HEARD_ALL_MS
+        self._share = share
+        is_rising = now_ms <= self._rising_until_ms and share < 100
+        odds_min = share / (100 - share) if is_rising else 0
+        self._witnesses.update((now_ms - self._began_ms) / 1000, odds_min)
+
+    def _gone_percent(self) -> float:
+        """Return the percentage of the old instances that has gone since the canary registered."""
+        initial, running = self.rollout.old_instances, self._fleet.running
+        left = sum(count for version, count in running.items() if self._rule.accepts(version))
+        return round(100 * (1 - left / initial), 2) if initial else 0
 
     def _excess_restarts(self) -> float:
         """Return the restarts that the old version's do not explain, relative to their limit."""
@@ -256,158 +188,95 @@ class Progress:
         excess = new.count - 2 * old.count * new.instances / old.instances
         return excess / max(RESTARTS_MAX, RESTARTED_SHARE_MAX * new.instances)
 
-    def _blind_spot(self) -> str:
-        """Return the reason why the versions are not being compared, and the fix."""
-        observation, rollout = self._observation, self.rollout
-        if not count_of(rollout.baseline, self._fleet.usable):
-            return "The old version has no healthy instance. Start it again."
-        if observation.is_new_silent:
-            return verdicts.one_sided(f"version {rollout.version}")
-        if observation.is_old_silent:
-            return verdicts.one_sided("the old version")
-        if rollout.plan.witnesses:
-            return verdicts.UNWITNESSED
-        return verdicts.UNCONFIRMED if self._has_unbelieved else verdicts.UNREPORTED
-
-    def _coverage(self) -> str:
-        return verdicts.coverage(self.rollout.plan, self._witnesses, self._new.merged())
-
-    # Failures
-
-    def _fault(self, now_ms: int) -> _Failure | None:
-        """Return the proof that the new version is worse, if there is one."""
-        version, finding = self.rollout.version, self._witnesses.finding
-        if finding is not None and self._is_decisive(finding, now_ms):
-            is_served = finding.witnesses[0] == PROVIDERS
-            new, old = (
-                each.served if is_served else each.called for each in (self._new, self._old)
+    def _missing_evidence(self) -> str:
+        """Return the reason why the canary cannot be labeled "passed", or ""."""
+        version, good = self.rollout.version, self._witnesses.good_calls
+        if good < CALLS_MIN:
+            return (
+                f"Only {good} successful calls to version {version} could be compared with calls "
+                f"to the old version, and {CALLS_MIN} are needed."
             )
-            why = f"{verdicts.describe(finding.signal, version, new, old)} {self._coverage()}"
-            failed = new.errors + new.client_errors + new.overdue
-            return _Failure(why, finding.witnesses, failed >= BROKEN_SHARE * new.requests > 0)
-        if self._excess_restarts() >= 1:
-            new_count, old_count = (each.count for each in self._restarts)
-            return _Failure(
-                f"The instances of version {version} restarted or failed their health checks "
-                f"{new_count} times, against {old_count} for the old version. Check their logs.",
-                is_broken=True,
-            )
-        if self._check_failures >= CHECK_FAILURES_MAX:
-            why = f"The external check failed {self._check_failures} times in a row."
-            return _Failure(f"{why} {self._check_failure}")
-        return None
-
-    def _timeout(self, now_ms: int) -> _Failure | None:
-        """Return the failure of a rollout that has lacked evidence for too long, if it has."""
-        rollout, timeout_ms = self.rollout, self.rollout.plan.stall_timeout_ms
-        timeout = format_duration(timeout_ms * 10**6)
-        if self._absent_ms >= timeout_ms:
-            return _Failure(
-                f"Version {rollout.version} had no healthy instance for {timeout}. Check its log "
-                "and the spelling of the version. If it starts slowly, raise --stall-timeout."
-            )
-        if self._observation.blind_ms >= timeout_ms:
-            return _Failure(f"Nothing was measured for {timeout}. {self._blind_spot()}")
-        if now_ms >= rollout.ends_ms:
-            last = self._waiting or ("It was paused." if rollout.state == "paused" else "")
-            allowed = format_duration(rollout.plan.allowed_ms * 10**6)
-            why = f"The rollout missed its deadline of {allowed}. {last}".strip()
-            names = (rollout.disputed_by,) if rollout.disputed_by else self._witnesses.doubters
-            return _Failure(why, names)
-        return None
-
-    def _failed(self, failure: _Failure, now_ms: int, *, is_fault: bool) -> RoutingRule | None:
-        rule, rollout = self._rule, self.rollout
-        if rollout.plan.on_failure == "pause":
-            paused = in_state(rule, "paused", failure.why, now_ms, failure.witnesses)
-            # The operator must learn about the fault before resuming the rollout.
-            is_news = is_fault and rollout.why in (verdicts.PAUSED, WHY_PAUSED)
-            return paused if rollout.state == "running" or is_news else None
-        returned = in_state(rule, "rolled_back", failure.why, now_ms, failure.witnesses)
-        return within_capacity(returned, 0 if failure.is_broken else self.share, self._fleet.usable)
-
-    def _is_decisive(self, finding: Finding, now_ms: int) -> bool:
-        """Return True if several witnesses support a finding, or no other caller can test it."""
-        if (tenant := finding.only_tenant) is None:
-            return True
-        if tenant == self.rollout.disputed_by or now_ms - self._began_ms < _HEARD_ALL_MS:
-            return False
-        _, calls = self._witnesses.contradicting(tenant)
-        if self._witnesses.is_newcomer(tenant):
-            # Any client could be this tenant, and the pause of a dispute protects it just as well.
-            return not (calls or self.rollout.callers)
-        calls_per_s = calls / (now_ms - self._began_ms) * 1000
-        return calls_per_s * self.share / 100 < WITNESS_CALLS_PER_S
-
-    def _contradicted_tenant(self, now_ms: int) -> str:
-        """Return the only tenant that reports a fault, once the others have failed to see it."""
-        witnesses = self._witnesses
-        if witnesses.finding is not None and (tenant := witnesses.finding.only_tenant):
-            good, _ = witnesses.contradicting(tenant)
-            is_late = now_ms - (self._accused_ms or now_ms) >= DISPUTE_MS_MAX
-            if is_late or (good >= CALLS_MIN and not witnesses.others_doubt(tenant)):
-                return tenant
-        elif self._doubted_ms >= DOUBT_MS_MAX and (doubter := witnesses.doubters[0]) != PROVIDERS:
-            good, _ = witnesses.contradicting(doubter)
-            if good >= CALLS_MIN:
-                return doubter
+        if self._witnesses.has_doubt:
+            return f"Version {version} may be worse, but it has had too few calls to tell."
         return ""
 
     # Waiting
 
-    def _shortage(self, step: int) -> str:
-        """Return the instances that a step lacks, or ""."""
-        rollout, fleet = self.rollout, self._fleet
-        version, needed = rollout.version, instances_needed(rollout, step)
-        if (healthy := fleet.healthy[version]) < needed:
-            self._needed = needed
-            if needed == 1:
-                return f"Version {version} has no healthy instance."
-            return (
-                f"Version {version} needs {needed} healthy instances for "
-                f"{rollout.plan.steps[step]:g}% of the calls, but has {healthy}. Start more, or "
-                "abort and start again with --instances if it needs fewer than the old version."
-            )
-        if not count_of(rollout.baseline, fleet.healthy):
-            return "The old version has only suspect or unhealthy instances, or none."
-        return ""
+    def _hold_left_ms(self) -> int:
+        return max(0, self.rollout.plan.end_of(self.rollout.step) - self._healthy_ms)
 
     def _obstacle(self) -> str:
-        """Return the reason why the next step cannot begin, apart from the hold time, or ""."""
-        rollout, witnesses = self.rollout, self._witnesses
-        version, plan = rollout.version, rollout.plan
-        if (shortage := self._shortage(rollout.step)) or not self.share:
-            return shortage
-        if witnesses.finding is not None:
-            return f"One tenant reports that {version} is worse. Checking whether others agree."
-        if self._observation.blind_ms >= _HEARD_ALL_MS + _TICK_MS_MAX:
-            return self._blind_spot()
-        if self._observation.held_ms < plan.hold_ms:
+        """Return the reason why the step cannot end, apart from its hold, or ""."""
+        version, plan, step = self.rollout.version, self.rollout.plan, self.rollout.step
+        if not self.is_healthy:
+            return f"Version {version} has no healthy instance."
+        if self._hold_left_ms():
             return ""
-        if lack := self._lack_of_calls():
-            return lack
-        if witnesses.doubters:
-            return f"Version {version} may be worse. Waiting for more calls."
-        steps_left = len(plan.steps) - rollout.step - 1
-        # Small steps would take long to warm an instance up, and the last has few old calls.
-        if steps_left <= 1 and witnesses.is_warming_up:
-            return f"Version {version} is slower, but may still be warming up."
-        if steps_left and (shortage := self._shortage(rollout.step + 1)):
-            return shortage
         if plan.check_url and not self._is_checked:
             return f"Waiting for the external check to pass. {self._check_failure}".strip()
-        return ""
+        if step + 1 < len(plan.steps):
+            return ""
+        # The holds are too short for three crashes of a version that crashes once a minute.
+        if self._excess_restarts() >= 1 / RESTARTS_MAX and self._healthy_ms < 2 * plan.end_of(step):
+            return f"An instance of version {version} has restarted, which doubles the holds."
+        return self._missing_evidence() if self._healthy_ms < plan.deadline_ms else ""
 
-    def _lack_of_calls(self) -> str:
-        version, (good, old) = self.rollout.version, self._witnesses.counted(self.share)
-        if good < CALLS_MIN <= self._new.merged().errors:
-            return f"Both versions fail most calls, so {version} cannot be compared yet."
-        if good < CALLS_MIN:
-            return f"Too little traffic: {version} has served {good} of {CALLS_MIN} calls."
-        if old < OLD_CALLS_MIN:
-            return f"Too little traffic: the old version has had {old} of {OLD_CALLS_MIN} calls."
-        return ""
+    # Verdicts
 
+    def _after_fault(self) -> RoutingRule | None:
+        version = self.rollout.version
+        if (finding := self._witnesses.finding) is not None:
+            is_served = finding.witnesses[0] == PROVIDERS
+            new, old = (
+                each.served if is_served else each.called for each in (self._new, self._old)
+            )
+            why = verdicts.describe(finding.signal, version, new, old)
+            return self._failed(f"{why} {self._coverage()}", finding.witnesses)
+        if self._excess_restarts() >= 1:
+            new_count, old_count = (each.count for each in self._restarts)
+            return self._failed(
+                f"The instances of version {version} restarted or failed their health checks "
+                f"{new_count} times, against {old_count} for the old version. Check their logs."
+            )
+        if self._check_failures >= CHECK_FAILURES_MAX:
+            why = f"The external check failed {self._check_failures} times in a row."
+            return self._failed(f"{why} {self._check_failure}")
+        return None
 
-def _disputes(identity: str, rollout: Rollout) -> bool:
-    return tenant_of(identity) == rollout.disputed_by
+    def _after_absence(self) -> RoutingRule | None:
+        version, timeout_ms = self.rollout.version, self.rollout.plan.stall_timeout_ms
+        if self._unhealthy_ms < timeout_ms:
+            return None
+        if version not in self._fleet.running and not self._restarts[0].count:
+            why = f"Version {version} was stopped before its verdict."
+            return in_state(self._rule, "canceled", why, self._decided_ms)
+        return self._failed(
+            f"Version {version} had no healthy instance for {format_duration(timeout_ms * 10**6)}. "
+            "Check its log. If it starts slowly, raise the stall timeout."
+        )
+
+    def _after_holds(self) -> RoutingRule:
+        rule, now_ms = self._rule, self._decided_ms
+        if failing := self._witnesses.failing_without_old_calls():
+            why = (
+                f"Version {self.rollout.version} fails most calls, and none go to the old version."
+            )
+            return self._failed(why, failing)
+        if not (missing := self._missing_evidence()):
+            why, names = f"Every step passed. {self._coverage()}", self._witnesses.in_favor()
+            return in_state(rule, "completed", why, now_ms, label="passed", decided_by=names)
+        if self.rollout.plan.require_evidence:
+            return self._failed(f"{missing} The plan requires evidence.")
+        return in_state(rule, "completed", missing, now_ms, label="not measured")
+
+    def _failed(self, why: str, witnesses: tuple[str, ...] = ()) -> RoutingRule:
+        rule, pauses = (
+            self._rule.with_rollout(has_failed=True),
+            self.rollout.plan.on_failure == "pause",
+        )
+        return in_state(
+            rule, "paused" if pauses else "rolled_back", why, self._decided_ms, decided_by=witnesses
+        )
+
+    def _coverage(self) -> str:
+        return verdicts.coverage(self.rollout.plan, self._witnesses, self._new.merged())

@@ -1,46 +1,19 @@
 """Describe the state and the decisions of a rollout to people."""
 
 from math import ceil
-from typing import Final
 
 from msgspec.structs import asdict
 
 from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutStatus, VersionFigures
+from waypost._protocol.rollouts import RolloutStatus, VersionFigures, VersionShare
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.statuses import UNKNOWN
 from waypost._protocol.traffic import OVERDUE_S, upper_bound_s
 from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES, Signal
-from waypost._server.features.traffic.rollouts.transitions import final_shares
+from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
-
-UNREPORTED: Final = (
-    "No consumer or provider reports traffic. Call the service from Python or through xDS, add the "
-    "server hook to its providers, or pass a gateway's access log to 'waypost report'."
-)
-UNCONFIRMED: Final = (
-    "Only consumers that did not call the service before the rollout report traffic. Name them "
-    "with --witness, or add the server hook to the providers."
-)
-UNWITNESSED: Final = (
-    "None of the named witnesses reports traffic. Check the names in 'waypost top', and that these "
-    "consumers are calling the service."
-)
-PAUSED: Final = "An operator paused the rollout."
-DISPUTED: Final = (
-    "One tenant reports that the new version is worse, but other callers contradict it. The "
-    "tenant's consumers no longer use the new version. Abort the rollout, or resume it to ignore "
-    "the tenant."
-)
-
-
-def one_sided(silent: str) -> str:
-    """Return the problem that only one version's calls are reported, and its fix."""
-    return (
-        f"No calls to {silent} are reported, so the versions cannot be compared. Add the server "
-        "hook to both versions, and check that no consumer filters by version."
-    )
+from waypost.model._limits import RULE_ITEMS_MAX
 
 
 def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
@@ -48,13 +21,13 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
 
     def against(new_count: float, old_count: float) -> str:
         return (
-            f"In this step, that happened in {new_count:,.0f} of {new.requests:,.0f} calls, "
+            f"That happened in {new_count:,.0f} of {new.requests:,.0f} calls, "
             f"against {old_count:,.0f} of {old.requests:,.0f}."
         )
 
     if signal == "errors":
         why = (
-            f"fails more often than the old version. In this step, {new.errors:,.0f} of its "
+            f"fails more often than the old version. {new.errors:,.0f} of its "
             f"{new.requests:,.0f} calls failed, against {old.errors:,.0f} of {old.requests:,.0f}."
         )
         if new.errors and (status := next(iter(new.by_status()))) != UNKNOWN:
@@ -68,7 +41,7 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
         why += against(new.client_errors, old.client_errors)
     elif signal == "overdue":
         why = (
-            f"hangs more often than the old version. In this step, {new.overdue:,.0f} of its calls "
+            f"hangs more often than the old version. {new.overdue:,.0f} of its calls "
             f"had no response after {OVERDUE_S} s, against {old.overdue:,.0f}."
         )
     else:
@@ -76,7 +49,7 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
         why = "is slower than the old version."
         new_ms, old_ms = _quantile_ms(new, percent / 100), _quantile_ms(old, percent / 100)
         if new_ms is not None and old_ms is not None:
-            why += f" In this step, its p{percent} was {new_ms:,g} ms, against {old_ms:,g} ms."
+            why += f" Its p{percent} was {new_ms:,g} ms, against {old_ms:,g} ms."
         if signal == "cold":
             why += " If it only needs time to warm up, use --warm-up."
     sources = f" Reported by: {', '.join(new.sources)}." if new.sources else ""
@@ -109,25 +82,83 @@ def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     return f"{text} Not seen: {', '.join(unseen)}." if unseen else text
 
 
-def status_of(service: str, rule: RoutingRule, now_ms: int) -> RolloutStatus:
+def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
     """Return the status of a rule's rollout, without the figures that only ``Progress`` has."""
     rollout = rule.rollout
     assert rollout is not None
+    version, shares = rollout.version, _listed_shares(rule, fleet)
+    waiting = warning = ""
+    if rollout.state == "running" and not rollout.has_begun:
+        waiting = f"Version {version} has not registered. Start it, or check its spelling."
+    if shares.setdefault(version, 0) and version in rule.rejected:
+        why = _why_share(version, shares[version], rule, fleet)
+        warning = (
+            f"Version {version} was rejected, but gets calls. {why} "
+            f"Deploy another version, or accept this one with 'waypost rollout promote {service}'."
+        )
     return RolloutStatus(
         **asdict(rollout.plan),
         service=service,
-        version=rollout.version,
+        version=version,
         state=rollout.state,
+        label=rollout.label,
         why=rollout.why,
-        warning=rollout.warning,
+        waiting=waiting,
+        warning=warning,
         step=rollout.step,
         has_begun=rollout.has_begun,
-        shares=rule.shares if rule.has_shares else dict(final_shares(rollout)),
+        shares=shares,
         started_ms=rollout.started_ms,
         hold_left_ms=0,
-        deadline_left_ms=max(0, rollout.ends_ms - now_ms) if rollout.is_active else 0,
-        disputed_by=rollout.disputed_by,
         decided_by=rollout.decided_by,
+    )
+
+
+def versions_of(rule: RoutingRule, fleet: Fleet) -> list[VersionShare]:
+    """Return the running versions with the largest shares, and the reason for each share."""
+    shares = _listed_shares(rule, fleet)
+    return [
+        VersionShare(
+            version,
+            rule.verdict_on(version),
+            fleet.healthy[version],
+            share,
+            _why_share(version, share, rule, fleet),
+        )
+        for version, share in shares.items()
+    ]
+
+
+def _listed_shares(rule: RoutingRule, fleet: Fleet) -> dict[str, float]:
+    """Return a bounded number of shares, because each instance can have its own version."""
+    shares = fleet.shares(rule)
+    first = sorted(shares, key=lambda each: (rule.accepts(each), -shares[each]))[:RULE_ITEMS_MAX]
+    return {version: shares[version] for version in sorted(first)}
+
+
+def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> str:
+    if not fleet.running[version]:
+        return "It has no usable instance."
+    if rule.shares.get(version) or (rule.shares and not share):
+        return f"The split gives it {rule.shares.get(version, 0):g}%."
+    if rule.shares:
+        return "No version with a share of the split has a usable instance."
+    if share == 100 and not rule.accepts(version):
+        return "No accepted version has a usable instance."
+    if version in rule.rejected:
+        return "A rejected version gets calls only if no other version has a usable instance."
+    if rule.rollout and version == rule.canary:
+        if share < round(rule.rollout.limit, 2):
+            return "A canary never gets more than its share by instances."
+        if rule.rollout.limit > rule.rollout.plan.steps[rule.rollout.step]:
+            return f"{share:g}% of the old instances have gone."
+        return f"Step {rule.rollout.step + 1} of its rollout allows {share:g}%."
+    if not share:
+        return "Its instances are suspect, and another version has healthy ones."
+    return (
+        "It gets the calls that the canary leaves."
+        if rule.canary
+        else "Calls follow the instances."
     )
 
 

@@ -1,0 +1,118 @@
+"""Decide whether a version is accepted, is a canary or is rejected.
+
+Each function takes a service's routing rule and returns the next one. The catalog calls
+``after_registration`` in the log entry that registers an instance, so neither a consumer nor a
+readiness probe can see a new version before its rule. Operators and the rollout controller use the
+other functions. ``docs/explanation/versions.md`` states the rules for users.
+
+The argument ``running`` maps each version with an instance that is not draining to its number of
+usable instances, which may be 0.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.routing import Rollout, RolloutLabel, RolloutState, RoutingRule
+from waypost.model._limits import WHY_CHARS_MAX
+
+REMEMBERED: Final = 10
+"""The number of accepted versions, and of rejected ones. A Deployment keeps ten revisions too."""
+
+Running = Mapping[str, int]
+
+
+def is_new(rule: RoutingRule, version: str) -> bool:
+    """Return True if a version has no verdict, and is not being judged yet."""
+    return version not in ("", rule.canary, *rule.accepted, *rule.rejected)
+
+
+def after_registration(
+    rule: RoutingRule, version: str, running: Running, declared: DeclaredService, now_ms: int
+) -> list[RoutingRule]:
+    """Return the rules to store, in order, when a new version registers its first instance."""
+    if all(each in rule.rejected for each in running):
+        # The team has kept these versions. Without a baseline, one instance would get all calls.
+        rule = accepting(rule, running)
+    rollout = rule.active_rollout
+    if rollout is not None and rollout.version == version:
+        return [begun(rule, running, now_ms)]
+    if not (declared.automatic and running) or rule.shares:
+        return [accepting(rule, [version])]
+    ended = overtaken(rule, version, running, now_ms)
+    plan = declared.rollout or RolloutPlan()
+    canary = begun(started(ended, version, plan, declared.origin, now_ms), running, now_ms)
+    return [ended, canary] if rollout else [canary]
+
+
+def accepting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
+    """Return the rule in which some versions are the latest accepted ones."""
+    rule = _forgetting(rule, versions)
+    return replace(rule, accepted=(*rule.accepted, *filter(None, versions))[-REMEMBERED:])
+
+
+def _forgetting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
+    return replace(
+        rule,
+        accepted=tuple(each for each in rule.accepted if each not in versions),
+        rejected=tuple(each for each in rule.rejected if each not in versions),
+    )
+
+
+def started(
+    rule: RoutingRule, version: str, plan: RolloutPlan, origin: str, now_ms: int
+) -> RoutingRule:
+    """Return the rule with a new rollout, which waits for the first instance of its version."""
+    # Two rollouts must differ in their start time, even within one millisecond.
+    started_ms = max(now_ms, rule.rollout.started_ms + 1 if rule.rollout else 0)
+    rollout = Rollout(version, plan=plan, since_ms=now_ms, started_ms=started_ms, origin=origin)
+    return replace(_forgetting(rule, [version]), rollout=rollout)
+
+
+def begun(rule: RoutingRule, running: Running, now_ms: int) -> RoutingRule:
+    """Return the rule in which the first step has begun, because the canary has registered."""
+    rollout = rule.rollout
+    assert rollout is not None
+    old = {version: count for version, count in running.items() if rule.accepts(version)}
+    rollout = replace(
+        rollout, limit=rollout.plan.steps[0], old_instances=sum(old.values()), since_ms=now_ms
+    )
+    return replace(accepting(rule, old), rollout=rollout)
+
+
+def overtaken(rule: RoutingRule, version: str, running: Running, now_ms: int) -> RoutingRule:
+    """Return the rule in which no rollout is active, unless it is that of ``version``."""
+    rollout = rule.active_rollout
+    if rollout is None or rollout.version == version:
+        return rule
+    why = f"Version {version} has overtaken version {rollout.version}."
+    if rollout.has_failed:
+        return in_state(rule, "rolled_back", rollout.why, now_ms, decided_by=rollout.decided_by)
+    if rollout.version not in running:
+        return in_state(rule, "canceled", why, now_ms)
+    if rollout.plan.require_evidence:
+        return in_state(rule, "rolled_back", f"{why} The plan requires evidence.", now_ms)
+    return in_state(rule, "completed", why, now_ms, label="not measured")
+
+
+def in_state(
+    rule: RoutingRule,
+    state: RolloutState,
+    why: str,
+    now_ms: int,
+    *,
+    label: RolloutLabel = "",
+    decided_by: tuple[str, ...] = (),
+) -> RoutingRule:
+    """Return the rule with its rollout in another state, and with the verdict of that state."""
+    assert rule.rollout is not None
+    version = rule.rollout.version
+    rule = rule.with_rollout(
+        state=state, why=why[:WHY_CHARS_MAX], label=label, since_ms=now_ms, decided_by=decided_by
+    )
+    if state in ("rolled_back", "aborted"):
+        return replace(rule, rejected=(*rule.rejected, version)[-REMEMBERED:])
+    return accepting(rule, [version]) if state == "completed" else rule
