@@ -1,7 +1,7 @@
 """Simulates rollouts on virtual time, with the code that nodes run.
 
 The speeds of the replicas vary by 10%, and their latencies are log-normal. A replica takes time to
-start, and rejects the calls above its capacity. Calls are drawn in bulk for each report.
+start. Calls are drawn in bulk for each report.
 """
 
 import math
@@ -26,10 +26,10 @@ from waypost._protocol.traffic import (
     bucket_of,
     upper_bound_s,
 )
+from waypost._server.catalog.rollouts import begun, in_state, started
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
-from waypost._server.features.traffic.rollouts.transitions import at_step, in_state
-from waypost._server.features.traffic.rollouts.verdicts import PAUSED, status_of
+from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.tenants import tenant_of
 from waypost.model import Health, Instance, Record
 
@@ -56,11 +56,7 @@ class Version:
     not_found: float = 0.0
     fails_for: str = ""
     """A consumer whose calls all fail."""
-    capacity: float = math.inf
-    """The calls per second that one replica can serve."""
     crashes_every_s: int = 0
-    scales: bool = True
-    """Whether somebody starts the replicas that the rollout asks for."""
     has_hook: bool = False
     """Whether the replicas report the requests that they serve."""
 
@@ -75,7 +71,7 @@ class Consumer:
     source: TrafficSource = "python"
     lost_reports: float = 0.0
     """The share of its reports that never arrive."""
-    is_newcomer: bool = False
+    is_late: bool = False
     """Whether it began to call only after the rollout had started."""
     invents: Mapping[str, Counts] | None = None
     """The counts by version that it reports instead of making calls."""
@@ -121,16 +117,9 @@ class Run:
         self.replicas: list[Replica] = []
         self.launch(OLD, self.old.replicas, start_s=0)
         self.launch(NEW, self.new.replicas, start_s=0)
-        callers = tuple({tenant_of(c.identity) for c in self.consumers if not c.is_newcomer})
-        rollout = Rollout(
-            NEW,
-            {OLD: 100},
-            self.plan,
-            ends_ms=self.plan.allowed_ms,
-            old_instances=self.old.replicas,
-            callers=callers,
-        )
-        self.rule = at_step(RoutingRule({}, rollout=rollout), 0, 0)
+        callers = tuple({tenant_of(c.identity) for c in self.consumers if not c.is_late})
+        rule = started(RoutingRule(), NEW, self.plan, "", 0)
+        self.rule = begun(rule, {OLD: self.old.replicas}, 0).with_rollout(callers=callers)
         self.restart_node()
         self._phases = [self.rng.randrange(int(REPORT_S)) for _ in self.consumers]
         self._pending: list[dict[Replica, _Pending]] = [{} for _ in self.consumers]
@@ -145,8 +134,12 @@ class Run:
     @property
     def status(self) -> RolloutStatus:
         if not self.rollout.is_active:
-            return status_of("orders", self.rule, self.second * 1000)
-        return self.progress.status("orders", self.second * 1000)
+            return status_of("orders", self.rule, self._fleet)
+        return self.progress.status("orders")
+
+    @property
+    def shares(self) -> dict[str, float]:
+        return self._fleet.shares(self.rule)
 
     def of(self, version: str) -> list[Replica]:
         return [each for each in self.replicas if each.version == version]
@@ -170,12 +163,7 @@ class Run:
         self.progress.follow(rule)
 
     def pause(self) -> None:
-        self.write(in_state(self.rule, "paused", PAUSED, self.second * 1000))
-
-    def resume(self) -> None:
-        rollout = replace(self.rollout, overruled=(self.rollout.disputed_by,))
-        self.rule = in_state(replace(self.rule, rollout=rollout), "running", "", self.second * 1000)
-        self.restart_node()
+        self.write(in_state(self.rule, "paused", "Paused.", self.second * 1000))
 
     def until(self, second: int) -> "Run":
         """Run until a time, or until the rollout has ended."""
@@ -192,9 +180,7 @@ class Run:
 
     def outcome(self) -> RolloutState:
         """Run until the rollout has ended, or only a person could make it continue."""
-        while self.rollout.state == "running" and (
-            self.new.scales or not self.status.instances_needed
-        ):
+        while self.rollout.state == "running":
             self.until(self.second + 10)
         return self.rollout.state
 
@@ -208,8 +194,6 @@ class Run:
             if period_s and second >= replica.ready_s and self.rng.random() < 1 / period_s:
                 replica.ready_s, replica.calls = second + START_S, 0
                 replica.incarnation += 1
-        if self.new.scales and second % REPORT_S == 0:
-            self.launch(NEW, self.status.instances_needed - len(self.of(NEW)))
         records: list[tuple[Replica, Health, bool, int]] = [
             (r, "passing" if second >= r.ready_s else "starting", r.is_suspect, r.incarnation)
             for r in self.replicas
@@ -220,27 +204,18 @@ class Run:
     def _call(self) -> None:
         """Divide one second's calls among the replicas."""
         ready = {v: [r for r in self.of(v) if self.second >= r.ready_s] for v in (OLD, NEW)}
-        routes, load = list[tuple[int, Replica, float]](), dict.fromkeys(self.replicas, 0.0)
-        for at, consumer in enumerate(self.consumers):
-            is_shielded = tenant_of(consumer.identity) == self.rollout.disputed_by
-            share = 0 if is_shielded or not ready[NEW] else self.rule.shares[NEW] / 100
-            share = share if ready[OLD] else 1
-            for version, part in ((OLD, 1 - share), (NEW, share)) if not consumer.invents else ():
+        shares, (shared_errors, _) = self.shares, self.outage(self.second)
+        for consumer, pending in zip(self.consumers, self._pending, strict=False):
+            for version, share in shares.items() if not consumer.invents else ():
+                behavior = self._behavior(version)
+                good = (1 - behavior.errors) * (1 - shared_errors)
+                good *= behavior.fails_for != consumer.identity
                 targets = [r for r in ready[version] if r.zone == consumer.zone] or ready[version]
                 for replica in targets:
-                    routes.append(
-                        (at, replica, calls := consumer.calls_per_s * part / len(targets))
-                    )
-                    load[replica] += calls
-        shared_errors, _ = self.outage(self.second)
-        for at, replica, calls in routes:
-            behavior = self._behavior(replica.version)
-            served = min(1, behavior.capacity / load[replica]) if calls else 1
-            served *= behavior.fails_for != self.consumers[at].identity
-            pending = self._pending[at].get(replica) or _Pending()
-            pending.calls += calls
-            pending.errors += calls * (1 - served * (1 - behavior.errors) * (1 - shared_errors))
-            self._pending[at][replica] = pending
+                    calls = consumer.calls_per_s * share / 100 / len(targets)
+                    expected = pending.setdefault(replica, _Pending())
+                    expected.calls += calls
+                    expected.errors += calls * (1 - good)
 
     def _report(self) -> None:
         phase = self.second % REPORT_S

@@ -124,8 +124,8 @@ def test_plan_can_widen_a_limit(new: Version, plan: dict[str, float]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_version_that_stays_as_slow_as_a_cold_one_does_not_complete(seed: int) -> None:
-    plan = RolloutPlan(steps=(50, 100), hold_ms=0)
+def test_version_that_stays_as_slow_as_a_cold_one_does_not_pass(seed: int) -> None:
+    plan = RolloutPlan(steps=(50, 100), hold_ms=0, deadline_ms=600_000)
     run = Run(Version(slower=2.5), consumers=[Consumer(calls_per_s=10)], plan=plan, seed=seed)
 
     assert run.outcome() == "rolled_back"

@@ -22,167 +22,114 @@ def two_steps(hold_s: int) -> RolloutPlan:
 SHORT = two_steps(20)
 
 
-def test_steps_follow_the_hold_time_and_the_last_one_leaves_calls_to_compare() -> None:
+def test_default_plan_ends_within_three_minutes_and_leaves_no_split() -> None:
+    run = Run(Version(replicas=12))
+
+    assert [run.until(second).shares[NEW] for second in (54, 56, 111, 180)] == [5, 25, 50, 75]
+    assert (run.rollout.label, run.rollout.decided_by, run.rule.shares) == ("passed", ("shop",), {})
+
+
+def test_canary_gets_at_most_its_share_by_instances() -> None:
+    assert Run(Version(replicas=1)).until(120).shares == {OLD: 80, NEW: 20}
+
+
+def test_canary_takes_over_the_calls_of_old_instances_that_have_gone() -> None:
+    run = Run(Version()).until(5)
+
+    run.stop(run.of(OLD)[1:])
+
+    assert run.until(6).shares == {OLD: 25, NEW: 75}
+
+
+def test_suspect_old_instances_have_not_gone() -> None:
     run = Run(Version())
-
-    shares = [run.until(second).rule.shares for second in (119, 135, 265, 390, 520)]
-
-    assert shares == [{OLD: 100 - new, NEW: new} for new in (1, 10, 50, 95, 100)]
-    assert (run.rollout.state, run.rollout.decided_by) == ("completed", ("shop",))
-
-
-def test_last_step_below_100_stays() -> None:
-    run = Run(plan=RolloutPlan(steps=(10, 30), hold_ms=20_000))
-
-    assert (run.outcome(), run.rule.shares) == ("completed", {OLD: 70, NEW: 30})
-
-
-@pytest.mark.parametrize(("new", "words"), [(FAILING, "calls failed"), (SLOW, "its p90 was")])
-def test_rollback_restores_the_shares_and_gives_figures(new: Version, words: str) -> None:
-    run = Run(new).until(60)
-
-    assert (run.rollout.state, run.rule.shares) == ("rolled_back", {OLD: 100, NEW: 0})
-    assert words in run.rollout.why
-
-
-def test_hold_does_not_count_the_start_of_the_new_version() -> None:
-    run = Run(Version(replicas=0, scales=False), plan=SHORT)
-    run.launch(NEW, 4, start_s=40)
-
-    assert run.until(59).rollout.step == 0
-    assert run.until(70).rollout.step == 1
-
-
-def test_hold_does_not_count_the_time_without_reports() -> None:
-    run = Run(Version(), plan=two_steps(60)).until(20)
-
-    run.consumers = SILENT
-    run.until(55).consumers = [Consumer()]
-
-    assert run.until(70).rollout.step == 0
-    assert run.until(100).rollout.step == 1
-
-
-def test_calls_of_the_step_before_do_not_pass_a_step() -> None:
-    run = Run(Version(), plan=two_steps(0))
-    while not run.rollout.step:
-        run.until(run.second + 1)
-
-    assert run.until(run.second + 5).rollout.state == "running"
-
-
-@pytest.mark.parametrize(
-    ("run", "words"),
-    [
-        (Run(consumers=SILENT), "No consumer or provider reports"),
-        (Run(GOOD, HOOKED, SILENT), f"No calls to version {NEW} are reported"),
-        (Run(HOOKED, Version(), SILENT, SHORT), "No calls to the old version are reported"),
-        (Run(consumers=[Consumer(is_newcomer=True)]), "Name them with --witness"),
-        (Run(plan=RolloutPlan(witnesses=("typo",))), "None of the named witnesses"),
-        (Run(Version(replicas=0, scales=False)), "no healthy instance"),
-    ],
-    ids=["nobody", "old only", "new only", "newcomer", "witness", "no instance"],
-)
-def test_rollout_without_evidence_explains_and_ends_within_a_minute(run: Run, words: str) -> None:
-    assert words in run.until(30).status.waiting
-
-    assert (run.until(60).rollout.state, run.rule.shares[NEW]) == ("rolled_back", 0)
-    assert words in run.rollout.why
-
-
-def test_stall_timeout_allows_a_slow_start() -> None:
-    run = Run(Version(replicas=0, scales=False), plan=RolloutPlan(stall_timeout_ms=300_000))
-    run.launch(NEW, 4, start_s=200)
-
-    assert run.until(800).rollout.state == "completed"
-
-
-def test_little_traffic_is_not_a_stall() -> None:
-    run = Run(Version(), consumers=[Consumer(calls_per_s=1)]).until(600)
-
-    assert (run.rollout.state, run.rollout.step) == ("running", 0)
-    assert "Too little traffic" in run.status.waiting
-
-
-@pytest.mark.parametrize("is_paused", [False, True])
-def test_deadline_ends_a_rollout(is_paused: bool) -> None:
-    plan = RolloutPlan(steps=(1,), hold_ms=1_000, deadline_ms=100_000)
-    run = Run(consumers=[Consumer(calls_per_s=1)], plan=plan)
-    if is_paused:
-        run.pause()
-
-    assert run.until(99).rollout.is_active
-    assert run.until(101).rollout.state == "rolled_back"
-    assert ("paused" if is_paused else "Too little traffic") in run.rollout.why
-
-
-def test_rollout_does_not_complete_without_the_old_version() -> None:
-    run = Run(Version(), plan=SHORT).until(35)
-
-    run.stop(run.of(OLD))
-
-    assert run.outcome() == "rolled_back"
-    assert "old version has no healthy instance" in run.rollout.why
-    assert "new version still gets the calls" in run.status.warning
-
-
-def test_rollout_waits_while_both_versions_fail_every_call() -> None:
-    run = Run(Version(errors=1), Version(errors=1)).until(200)
-
-    assert (run.rollout.state, run.rollout.step) == ("running", 0)
-    assert "Both versions fail" in run.status.waiting
-
-
-@pytest.mark.parametrize("version", [OLD, NEW])
-def test_suspect_version_stops_the_hold_but_causes_no_rollback(version: str) -> None:
-    run = Run(Version(), plan=SHORT)
-    for each in run.of(version):
+    for each in run.of(OLD):
         each.is_suspect = True
 
-    assert (run.until(200).rollout.step, run.rollout.state) == (0, "running")
-    for each in run.of(version):
-        each.is_suspect = False
-    assert run.until(215).rollout.step == 0
+    assert run.until(30).shares == {OLD: 95, NEW: 5}
+
+
+@pytest.mark.parametrize(("new", "words"), [(FAILING, "calls failed"), (SLOW, "Its p90 was")])
+def test_rollback_returns_the_calls_and_gives_figures(new: Version, words: str) -> None:
+    run = Run(new).until(60)
+
+    assert (run.rule.rejected, run.shares) == ((NEW,), {OLD: 100, NEW: 0})
+    assert words in run.rollout.why
+
+
+def test_hold_counts_only_while_the_canary_is_healthy() -> None:
+    run = Run(Version(replicas=0), plan=SHORT)
+    run.launch(NEW, 4, start_s=280)
+
+    assert run.until(298).rollout.step == 0
     assert run.outcome() == "completed"
 
 
-def test_step_waits_for_its_share_of_the_instances() -> None:
-    run = Run(Version(replicas=1, scales=False), plan=RolloutPlan(hold_ms=30_000)).until(200)
+@pytest.mark.parametrize(("is_stopped", "state"), [(False, "rolled_back"), (True, "canceled")])
+def test_canary_without_a_healthy_instance_ends_after_five_minutes(
+    is_stopped: bool, state: str
+) -> None:
+    run = Run(Version(replicas=0))
+    run.launch(NEW, 1, start_s=1_000)
+    if is_stopped:
+        run.until(10).stop(run.of(NEW))
 
-    assert (run.rule.shares[NEW], run.status.instances_needed) == (10, 2)
-    assert "needs 2 healthy instances for 50%" in run.status.waiting
-    run.launch(NEW, 1)
-    assert (run.until(300).rule.shares[NEW], run.status.instances_needed) == (50, 4)
-
-
-def test_plan_can_require_fewer_instances() -> None:
-    plan = RolloutPlan(hold_ms=0, instances=1)
-
-    assert Run(Version(replicas=1, scales=False), plan=plan).outcome() == "completed"
+    assert "no healthy instance" in run.until(299).status.waiting
+    assert (run.until(301).rollout.state, NEW in run.rule.accepted) == (state, False)
 
 
-@pytest.mark.parametrize(("errors", "share"), [(0.2, 50), (1, 0)])
-def test_rollback_overloads_a_shrunken_old_version_only_for_a_broken_one(
-    errors: float, share: float
+@pytest.mark.parametrize(
+    "run",
+    [
+        Run(consumers=SILENT),
+        Run(consumers=[Consumer(calls_per_s=0.2)]),
+        Run(GOOD, HOOKED, SILENT),
+        Run(HOOKED, Version(), SILENT),
+        Run(consumers=[Consumer(is_late=True)]),
+        Run(plan=RolloutPlan(witnesses=("typo",))),
+        Run(Version(errors=1), Version(errors=1)),
+    ],
+    ids=["nobody", "quiet", "old only", "new only", "late caller", "witness", "both fail"],
+)
+def test_canary_without_evidence_is_accepted_as_not_measured(run: Run) -> None:
+    assert (run.until(180).rollout.label, run.rule.accepted) == ("not measured", (OLD, NEW))
+
+
+def test_plan_can_make_missing_evidence_a_fault() -> None:
+    run = Run(consumers=SILENT, plan=RolloutPlan(require_evidence=True))
+
+    assert run.until(180).rule.rejected == (NEW,)
+
+
+@pytest.mark.parametrize(("calls_per_s", "label"), [(0, "not measured"), (0.5, "passed")])
+def test_deadline_lets_a_canary_wait_for_calls(calls_per_s: float, label: str) -> None:
+    plan = RolloutPlan(deadline_ms=900_000, max_slowdown=2)
+    run = Run(consumers=[Consumer(calls_per_s=calls_per_s)], plan=plan)
+
+    assert "50 are needed" in run.until(180).status.waiting
+    assert run.until(901).rollout.label == label
+
+
+@pytest.mark.parametrize(("errors", "state"), [(0, "completed"), (1, "rolled_back")])
+def test_canary_without_the_old_version_is_rejected_only_if_most_calls_fail(
+    errors: float, state: str
 ) -> None:
     run = Run(Version(errors=errors), plan=SHORT)
-    run.stop(run.of(OLD)[1:])
+    run.stop(run.of(OLD))
 
-    assert (run.outcome(), run.rule.shares[NEW]) == ("rolled_back", share)
-    assert "shrunk from 4 to 1" in run.status.warning
+    assert (run.outcome(), run.shares) == (state, {NEW: 100})
+    assert ("was rejected, but gets calls" in run.status.warning) == bool(errors)
 
 
-def test_restart_begins_the_hold_again_and_three_roll_back() -> None:
-    run = Run(Version(), plan=two_steps(60))
+@pytest.mark.parametrize(("restarts", "state"), [(2, "completed"), (3, "rolled_back")])
+def test_restart_doubles_the_holds_and_three_roll_back(restarts: int, state: str) -> None:
+    run = Run(Version(), plan=SHORT)
 
-    for second in 50, 100:
+    for second in (30, 50, 70)[:restarts]:
         run.until(second).of(NEW)[0].incarnation += 1
-    assert (run.until(150).rollout.step, run.rollout.state) == (0, "running")
-    run.stop(run.of(NEW)[:1])
-    run.launch(NEW, 1)
 
-    assert run.until(165).rollout.state == "rolled_back"
-    assert "restarted" in run.rollout.why
+    assert run.until(70).rollout.state == "running"
+    assert run.until(81).rollout.state == state
 
 
 @pytest.mark.parametrize(("crashes", "state"), [(2, "running"), (3, "rolled_back")])
@@ -209,7 +156,7 @@ def test_restarts_of_both_versions_cause_no_rollback() -> None:
     assert run.outcome() == "completed"
 
 
-def test_scaling_in_and_out_is_not_a_restart() -> None:
+def test_scaling_in_is_not_a_restart() -> None:
     run = Run(Version(replicas=6), plan=two_steps(60)).until(10)
 
     run.stop(run.of(NEW)[2:])
@@ -222,15 +169,14 @@ def test_paused_rollout_keeps_its_step_but_still_rolls_back() -> None:
     good.pause()
     bad.pause()
 
-    assert good.until(200).rule.shares[NEW] == 1
+    assert good.until(200).shares[NEW] == 5
     assert bad.until(200).rollout.state == "rolled_back"
 
 
-@pytest.mark.parametrize("new", [FAILING, Version(replicas=0, scales=False)])
-def test_plan_can_pause_instead_of_rolling_back(new: Version) -> None:
-    run = Run(new, plan=RolloutPlan(on_failure="pause")).until(200)
+def test_plan_can_pause_instead_of_rolling_back() -> None:
+    run = Run(FAILING, plan=RolloutPlan(on_failure="pause")).until(200)
 
-    assert (run.rollout.state, run.rule.shares[NEW]) == ("paused", 1)
+    assert (run.rollout.state, run.shares[NEW]) == ("paused", 5)
     assert f"Version {NEW}" in run.rollout.why
 
 
@@ -245,12 +191,12 @@ def test_fault_during_a_pause_is_announced_once_if_the_plan_does_not_roll_back()
 
 
 def test_restarted_node_holds_the_step_again() -> None:
-    run = Run().until(119)
+    run = Run().until(100)
 
     run.restart_node()
 
-    assert run.until(235).rollout.step == 0
-    assert run.until(250).rollout.step == 1
+    assert run.until(154).rollout.step == 1
+    assert run.until(156).rollout.step == 2
 
 
 def test_each_step_needs_its_own_pass_of_the_external_check() -> None:

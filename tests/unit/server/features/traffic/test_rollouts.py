@@ -18,12 +18,12 @@ from waypost._protocol.commands import Deregister
 from waypost._protocol.identities import Grants
 from waypost._protocol.rollout_plan import RolloutPlan, validate_plan
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.features.traffic.rollouts.controller import DECIDE_NS
-from waypost._server.features.traffic.rollouts.progress import Progress
-from waypost._server.features.traffic.rollouts.verdicts import UNCONFIRMED, UNREPORTED
+from waypost._server.features.traffic.rollouts.controller import DECIDE_NS, LISTEN_NS
+from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost.errors import Invalid, Rejected
 from waypost.testing._controller import FakeClock
 
@@ -50,8 +50,8 @@ class Harness:
     @property
     def shares(self) -> dict[str, float]:
         """The shares that consumers follow."""
-        rule = self.server.node.catalog.routing("web")
-        return {} if rule is None else rule.shares
+        catalog = self.server.node.catalog
+        return Fleet(catalog.records("web")).shares(catalog.routing("web") or RoutingRule())
 
     async def add(self, version: str, *numbers: int) -> None:
         for number in numbers:
@@ -65,8 +65,8 @@ class Harness:
         body = {"version": "2", "steps": [50, 100], "hold_ms": 10_000} | options
         return await self._request("PUT", body)
 
-    async def act(self, action: str) -> RolloutStatus:
-        return await self._request("POST", {"action": action})
+    async def act(self, action: str, version: str = "") -> RolloutStatus:
+        return await self._request("POST", {"action": action, "version": version})
 
     async def status(self) -> RolloutStatus:
         return await self._request("GET", None)
@@ -128,12 +128,13 @@ async def called_service(old: int = 1, new: int = 1) -> AsyncIterator[Harness]:
 # Starting
 
 
-async def test_node_without_traffic_reports_starts_no_rollout() -> None:
+async def test_node_without_traffic_reports_warns_at_the_start() -> None:
     async with running_server(traffic=False) as server:
         await server.register("web", "w", host="127.1.0.1", version="1")
 
-        with pytest.raises(Rejected, match="--no-traffic"):
-            await server.features.rollouts.handle(RolloutRequest("web", "start", "2"))
+        status = await server.features.rollouts.handle(RolloutRequest("web", "start", "2"))
+
+        assert "--no-traffic" in status.warning
 
 
 def test_step_whose_odds_round_to_zero_is_refused() -> None:
@@ -141,60 +142,55 @@ def test_step_whose_odds_round_to_zero_is_refused() -> None:
         validate_plan(RolloutPlan(steps=(5e-324, 100)))
 
 
-async def test_first_rollout_needs_no_split_and_holds_its_last_step() -> None:
+async def test_repeated_start_follows_the_rollout_until_it_has_ended() -> None:
     async with called_service() as web:
         started = await web.start()
         assert (started.shares, started.warning) == ({"1": 50, "2": 50}, "")
         assert (await web.start()).started_ms == started.started_ms
 
-        seen = []
-        for _ in range(30):
-            seen.append(web.shares["2"])
-            await web.run(1, shop=GOOD)
+        await web.run(25, shop=GOOD)
 
-        assert list(dict.fromkeys(seen)) == [50, 95, 100]
-        assert min(seen.count(50), seen.count(95)) >= 10
-        ended = await web.status()
-        assert (ended.state, ended.decided_by) == ("completed", ("shop",))
+        assert (await web.status()).label == "passed"
+        assert (await web.start()).state == "running"
 
 
-async def test_old_versions_without_a_split_share_the_rest_by_their_instances() -> None:
+async def test_old_versions_share_the_rest_by_their_instances() -> None:
     async with called_service(old=3, new=2) as web:
         await web.add("0", 1)
 
-        assert (await web.start()).shares == {"0": 12.5, "1": 37.5, "2": 50}
+        assert (await web.start(steps=[20])).shares == {"0": 20, "1": 60, "2": 20}
 
 
-async def test_each_step_waits_for_its_instances() -> None:
-    async with called_service(old=4) as web:
-        await web.start()
-        await web.run(15, shop=GOOD)
-        assert (web.shares["2"], (await web.status()).instances_needed) == (0, 2)
-
-        await web.add("2", 2)
-        await web.run(5, shop=GOOD)
-        assert web.shares["2"] == 50
-        assert (await web.status()).hold_left_ms >= 5_000
-        await web.run(15, shop=GOOD)
-        assert (web.shares["2"], (await web.status()).instances_needed) == (50, 4)
-
-        await web.add("2", 3, 4)
-        await web.run(1, shop=GOOD)
-        assert web.shares["2"] == 95
-
-
-async def test_version_without_an_instance_is_rolled_back_within_a_minute() -> None:
+async def test_rollout_waits_for_its_version_to_register() -> None:
     async with called_service(new=0) as web:
-        await web.start()
-        await web.run(45, shop=GOOD)
-        assert (await web.status()).state == "running"
+        await web.start(steps=[5], stall_timeout_ms=1_000)
+        await web.run(15, shop=GOOD)
+        assert "has not registered" in (await web.status()).waiting
 
-        await web.run(10, shop=GOOD)
-        ended = await web.status()
-        assert (ended.state, "no healthy instance" in ended.why) == ("rolled_back", True)
-        assert not ended.has_begun
+        await web.add("2", 1)
+
+        assert web.shares == {"1": 95, "2": 5}
+
+
+async def test_rollout_replaces_a_split_and_leaves_none() -> None:
+    async with called_service(old=3) as web:
+        await web.server.request(SPLIT, method="PUT", json={"shares": {"1": 100}})
+
+        assert (await web.start(steps=[5])).shares == {"1": 95, "2": 5}
+        await web.run(15, shop=GOOD)
+
+        assert web.shares == {"1": 75, "2": 25}
+        assert (await web.server.request("/api/v1/splits")).json()["splits"] == []
+
+
+async def test_newer_rollout_overtakes_a_canary() -> None:
+    async with called_service() as web:
+        await web.start(steps=[5])
+        await web.add("3", 1)
+
+        assert (await web.start(version="3", steps=[10])).shares == {"1": 45, "2": 45, "3": 10}
         history = await web.server.request("/api/v1/history?service=web")
-        assert "rolled back before step 1 of 2" in history.text
+        assert "version 2: completed (not measured)" in history.text
 
 
 # Evidence
@@ -203,37 +199,29 @@ async def test_version_without_an_instance_is_rolled_back_within_a_minute() -> N
 @pytest.mark.parametrize(
     ("earlier", "options", "caller", "state"),
     [
-        ("shop", {}, "shop", "completed"),
-        ("mail", {}, "shop", "rolled_back"),
-        ("mail", {}, "ops", "completed"),
-        ("mail", {"witnesses": ["shop"]}, "shop", "completed"),
+        ("shop", {}, "shop", "rolled_back"),
+        ("mail", {}, "shop", "completed"),
+        ("mail", {}, "ops", "rolled_back"),
+        ("mail", {"witnesses": ["shop"]}, "shop", "rolled_back"),
     ],
 )
-async def test_good_calls_count_only_from_a_credible_tenant(
-    earlier: str, options: dict[str, Any], caller: str, state: str
+@pytest.mark.parametrize("starts_first", [True, False])
+async def test_caller_that_begins_during_a_rollout_cannot_reject_the_version(
+    earlier: str, options: dict[str, Any], caller: str, state: str, starts_first: bool
 ) -> None:
     async with running() as web:
         await web.add("1", 1)
-        await web.add("2", 1)
+        web.clock.move(LISTEN_NS)
         await web.run(1, is_marked=False, **{earlier: GOOD})
+        if starts_first:
+            await web.add("2", 1)
         await web.start(**options)
+        await web.add("2", 2)
+        await web.run(1)
 
-        await web.run(55, is_marked=False, **{caller: GOOD})
+        await web.run(25, is_marked=False, **{caller: BAD})
 
-        ended = await web.status()
-        assert (ended.state, UNCONFIRMED in ended.why) == (state, state == "rolled_back")
-
-
-async def test_rollout_without_reports_warns_at_once_and_is_rolled_back() -> None:
-    async with running() as web:
-        await web.add("1", 1)
-        await web.add("2", 1)
-        assert (await web.start()).warning == UNREPORTED
-
-        await web.run(55)
-
-        ended = await web.status()
-        assert (ended.state, ended.step, web.shares) == ("rolled_back", 0, {"1": 100, "2": 0})
+        assert (await web.status()).state == state
 
 
 @pytest.mark.parametrize("failing", [GOOD, BAD])
@@ -243,7 +231,7 @@ async def test_marked_calls_decide_nothing(failing: float) -> None:
 
         await web.run(30, is_marked=True, shop=failing)
 
-        assert ((await web.status()).state, web.shares["2"]) == ("running", 50)
+        assert (await web.status()).label == "not measured"
 
 
 @pytest.mark.parametrize("outage", ["stopped", "cut off"])
@@ -272,7 +260,7 @@ async def test_costly_rollout_of_another_tenant_does_not_delay_a_rollback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with called_service() as web:
-        await web.server.register("slow", "s", host="127.1.0.1", version="1")
+        await web.server.register("slow", "s", host="127.1.0.1", version="2")
         headers = bearer(token_for(SLOW_TENANT))
         await web.server.request(
             "/api/v1/rollouts/slow", method="PUT", json={"version": "2"}, headers=headers
@@ -281,10 +269,10 @@ async def test_costly_rollout_of_another_tenant_does_not_delay_a_rollback(
         controller, is_over = web.server.features.rollouts._controller, False
         decide = controller._decide
 
-        def slow_decide(service: str, progress: Progress) -> Iterator[None]:
+        def slow_decide(service: str) -> Iterator[None]:
             while service == "slow" and not is_over:
                 yield
-            yield from decide(service, progress)
+            yield from decide(service)
 
         monkeypatch.setattr(controller, "_decide", slow_decide)
         try:
@@ -296,83 +284,44 @@ async def test_costly_rollout_of_another_tenant_does_not_delay_a_rollback(
         assert (await web.status()).state == "rolled_back"
 
 
-async def test_resuming_a_disputed_rollout_ignores_the_tenant() -> None:
+async def test_resuming_discards_the_evidence() -> None:
     async with called_service() as web:
-        await web.start(hold_ms=20_000)
-        await web.run(15, shop=GOOD, mail=BAD)
-        paused = await web.status()
-        assert (paused.state, paused.disputed_by, web.shares["2"]) == ("paused", "mail", 50)
+        await web.start(hold_ms=20_000, on_failure="pause")
+        await web.run(15, shop=BAD)
+        assert (await web.status()).state == "paused"
 
-        resumed = await web.act("resume")
-        assert resumed.deadline_left_ms > paused.deadline_left_ms
-        assert (resumed.hold_left_ms, resumed.disputed_by) == (20_000, "")
-        await web.run(50, shop=GOOD, mail=BAD)
+        assert (await web.act("resume")).hold_left_ms == 20_000
+        await web.run(45, shop=GOOD)
 
-        ended = await web.status()
-        assert (ended.state, ended.decided_by) == ("completed", ("shop",))
+        assert (await web.status()).label == "passed"
 
 
 # Ending
 
 
-async def test_abort_returns_the_calls_as_a_shrunken_old_version_grows() -> None:
-    async with called_service(old=6, new=6) as web:
-        await web.start(steps=[90, 100])
-        await web.remove("1", 2, 3, 4, 5, 6)
+@pytest.mark.parametrize("is_rejected", [False, True])
+async def test_promote_accepts_a_version_at_once(is_rejected: bool) -> None:
+    async with called_service() as web:
+        await web.start(steps=[5])
+        if is_rejected:
+            assert (await web.act("abort")).shares == {"1": 100, "2": 0}
 
-        aborted = await web.act("abort")
-        assert (aborted.state, aborted.shares) == ("aborted", {"1": 25, "2": 75})
-        assert "shrunk from 6 to 1" in aborted.warning
+        promoted = await web.act("promote")
 
-        for added, share in ((2,), 50), ((3, 4), 0):
-            await web.add("1", *added)
-            await web.run(1)
-            assert web.shares == {"1": 100 - share, "2": share}
-        await web.remove("1", 2, 3, 4)
-        await web.run(1)
-        assert web.shares == {"1": 100, "2": 0}
+        assert (promoted.label, promoted.shares) == ("promoted", {"1": 50, "2": 50})
 
 
-async def test_failed_version_with_a_share_does_not_become_a_baseline() -> None:
-    async with called_service(old=3, new=3) as web:
-        await web.start(steps=[90, 100])
-        await web.remove("1", 2, 3)
-        await web.act("abort")
-
-        with pytest.raises(Rejected, match="Version 2 has failed, but still has a share"):
-            await web.server.features.rollouts.handle(RolloutRequest("web", "start", "3"))
-
-
-async def test_shares_are_dropped_once_a_later_version_replaces_the_instances() -> None:
-    async with called_service(old=2, new=2) as web:
-        await web.start()
-        await web.run(30, shop=GOOD)
-        await web.add("3", 1, 2)
-        await web.run(2)
-        assert web.shares == {"1": 0, "2": 100}
-
-        await web.remove("2", 2)
-        await web.run(1)
-
-        assert web.shares == {"1": 0}
-        assert (await web.status()).shares == {"1": 0, "2": 100}
-        await web.add("4", 1, 2)
-        shares = (await web.start(version="4", steps=[25, 100])).shares
-        assert shares == pytest.approx({"1": 0, "2": 25, "3": 50, "4": 25})
-
-
-async def test_split_of_an_operator_is_never_dropped() -> None:
+async def test_promote_of_another_version_does_not_end_a_canary() -> None:
     async with called_service() as web:
         await web.start()
+        with pytest.raises(Rejected, match="Version 2 is being rolled out"):
+            await web.server.features.rollouts.handle(RolloutRequest("web", "promote", "3"))
+
         await web.act("abort")
-        await web.run(1)
-        await web.server.request(SPLIT, method="PUT", json={"shares": {"1": 100}})
-
+        await web.act("promote", "3")
         await web.add("3", 1)
-        await web.remove("1", 1)
-        await web.run(2)
 
-        assert web.shares == {"1": 100}
+        assert web.shares == {"1": 50, "2": 0, "3": 50}
 
 
 @pytest.mark.parametrize("action", ["resume", "pause"])

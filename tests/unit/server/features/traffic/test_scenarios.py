@@ -42,16 +42,6 @@ def one_caller(seed: int) -> Run:
     return Run(new, Version(has_hook=has_hook), consumers, seed=seed)
 
 
-def too_small(seed: int) -> Run:
-    """Either nobody adds replicas, or the new ones serve less than the old ones."""
-    new = (
-        Version(replicas=1, capacity=70, scales=False)
-        if seed % 8 < 4
-        else replace(CANARY, capacity=35)
-    )
-    return mixed(seed, new, Version(capacity=70))
-
-
 def distant(seed: int) -> Run:
     consumers = Consumer("shop", 150, zone="a"), Consumer("shop", 50 * (seed % 2), zone="b")
     return Run(replace(CANARY, zones="b"), Version(zones="ab"), consumers, seed=seed)
@@ -59,7 +49,7 @@ def distant(seed: int) -> Run:
 
 def shared_outage(seed: int) -> Run:
     rng, run = random.Random(seed), mixed(seed, CANARY)
-    begins_s, effect = rng.randrange(450), rng.choice([(0.3, 1.0), (1.0, 1.0), (0.1, 5.0)])
+    begins_s, effect = rng.randrange(150), rng.choice([(0.3, 1.0), (1.0, 1.0), (0.1, 5.0)])
     run.outage = lambda second: effect if begins_s <= second < begins_s + 60 else (0.0, 1.0)
     return run
 
@@ -69,7 +59,6 @@ FAULTS: dict[str, Scenario] = {
     "lost route": lambda seed: mixed(seed, replace(CANARY, not_found=0.02)),
     "crash loop": lambda seed: mixed(seed, replace(CANARY, crashes_every_s=60)),
     "one caller": one_caller,
-    "too small": too_small,
 }
 HARMLESS: dict[str, Scenario] = {
     "identical": lambda seed: mixed(seed, CANARY),
@@ -114,4 +103,16 @@ def test_good_version_completes(name: str, count: int) -> None:
 def test_few_slow_calls_to_the_old_version_do_not_hide_a_slow_tail() -> None:
     run = Run(Version(tail=0.08), Version(tail=0.015), plan=RolloutPlan(steps=(50, 100)))
 
-    assert "its p97 was" in run.until(120).rollout.why
+    assert "Its p97 was" in run.until(120).rollout.why
+
+
+@pytest.mark.parametrize("count", [8, LONG])
+@pytest.mark.parametrize("old_replicas", [1, 4])
+def test_broken_version_is_rejected_at_one_call_per_second(old_replicas: int, count: int) -> None:
+    def outcome(seed: int) -> str:
+        has_hook = seed % 2 == 1
+        new = Version(replicas=1, errors=1, has_hook=has_hook)
+        consumer = Consumer(calls_per_s=1, lost_reports=has_hook)
+        return Run(new, Version(old_replicas, has_hook=has_hook), [consumer], seed=seed).outcome()
+
+    assert Counter(map(outcome, range(count))) == {"rolled_back": count}

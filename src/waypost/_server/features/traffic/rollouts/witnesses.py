@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.traffic import REPORT_S
 from waypost._server.features.traffic.rollouts.comparison import (
+    ERROR_FACTOR,
     Comparison,
     Sample,
     Signal,
@@ -19,6 +20,7 @@ from waypost._server.features.traffic.rollouts.comparison import (
     suspected_signals,
 )
 from waypost._server.features.traffic.rollouts.evidence import DOUBT, PROOF
+from waypost._server.features.traffic.rollouts.fleet import COLD_CALLS
 from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
 
@@ -97,7 +99,11 @@ class Witnesses:
     @property
     def has_doubt(self) -> bool:
         """Whether the evidence points to a fault, even if it is not a proof."""
-        return self._find(DOUBT) is not None
+        every = self.comparisons
+        # A slow version looks like a cold one until enough calls have shown its final latency.
+        is_cold = sum(each.warm for each in every) < COLD_CALLS
+        is_slow = any(each.slowdown.factor > ERROR_FACTOR for each in every)
+        return (is_cold and is_slow) or self._find(DOUBT) is not None
 
     def _find(self, threshold: float) -> Finding | None:
         tenants = list(self._tenants.values())
