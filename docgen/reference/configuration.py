@@ -9,7 +9,7 @@ from docgen.reference.markdown import code, codes, fenced, table
 from waypost._cli.rollout import CHECK_VARIABLE, NOTIFY_VARIABLE
 from waypost._cli.serve.config import FILE
 from waypost._client.connect import ADDRESS_VARIABLE, OVERRIDE_VARIABLE, TRAFFIC_VARIABLE
-from waypost._client.core import ZONE_VARIABLE
+from waypost._client.core import VERSION_VARIABLE, ZONE_VARIABLE
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE
 from waypost._client.options import REGISTER_VARIABLE
@@ -36,6 +36,10 @@ VARIABLES = {
     ZONE_VARIABLE: (
         "",
         "The zone of this process. Server integrations register it, and calls prefer it.",
+    ),
+    VERSION_VARIABLE: (
+        "",
+        "The default version for server integrations, `waypost register` and `waypost ready`.",
     ),
     "WAYPOST_SERVICE": (
         "The registered service, or the program's name",

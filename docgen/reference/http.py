@@ -19,7 +19,7 @@ _SECTIONS = {
     "Health checks": r"/checks",
     "Overrides": r"/(weight|maintenance|override)",
     "Split": r"/splits",
-    "Rollout": r"/rollouts",
+    "Rollout": r"/(rollouts|ready/)",
     "Gateways": r"/(traefik|reports)",
     "Node": r"/(status|snapshot|healthz|readyz|metrics|openapi)",
     "History and the console": "",

@@ -14,6 +14,7 @@ _LATER_REQUESTS = (
     wire.OVERDUE,
     wire.ATTEMPTS,
     wire.CONFIGURE,
+    wire.READY,
     wire.AGENT_RESULTS,
     wire.AGENT_ENTRIES,
     wire.AGENT_ACCOUNT,

@@ -18,6 +18,7 @@ RESPONSES = {
     wire.ATTEMPTS: {wire.PIECE},
     wire.OVERDUE: {wire.PIECE},
     wire.INSPECT: {wire.PIECE},
+    wire.READY: {wire.PIECE},
     wire.ROLLOUT: {wire.PIECE},
     wire.CONFIGURE: {wire.PIECE},
     wire.HELLO: {wire.WELCOME},

@@ -7,7 +7,7 @@
     4    The registry rejected the request, and a retry would fail too.
     5    The command ran but found a problem, such as an unconfirmed drain, a rollback, a
          failed demo or doctor check, or a node that reports an error.
-    6    The rollout has paused, and only an operator can end it.
+    6    The version has no verdict, because its rollout needs an operator or the wait timed out.
     64   The command line is invalid.
     65   The data on disk is corrupt or has an unsupported format.
     70   A disk failure or an internal error stopped the node. It recovers on restart.

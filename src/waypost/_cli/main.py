@@ -47,6 +47,7 @@ GROUPS: Final = {
         "override": "waypost._cli.override:override",
         "split": "waypost._cli.split:split",
         "rollout": "waypost._cli.rollout:rollout",
+        "ready": "waypost._cli.ready:ready",
         "report": "waypost._cli.report.command:report",
     },
     "Keep the configuration in files": {

@@ -41,6 +41,7 @@ from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
 from waypost._protocol.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._protocol.commands import Refused, ServiceCommand
+from waypost._protocol.readiness import ReadyRequest, ReadyStatus
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.static_instances import parse_static
 from waypost.errors import Denied, TimedOut, Unavailable, WaypostError
@@ -54,6 +55,7 @@ from waypost.model import (
 
 log = logging.getLogger("waypost.client")
 
+VERSION_VARIABLE: Final = "WAYPOST_VERSION"
 ZONE_VARIABLE: Final = "WAYPOST_ZONE"
 SWEEP_S: Final = 10.0
 """How often a client looks for unused services. This is the precision of the idle limits."""
@@ -288,6 +290,12 @@ class ClientCore:
         """Control a service's rollout, and return its status."""
         request = replace(request, service=await self.full_name(request.service))
         return wire.decode_rollout_status(await self.requests.send(wire.ROLLOUT, lambda: request))
+
+    @on_client_loop
+    async def readiness(self, request: ReadyRequest) -> ReadyStatus:
+        """Return the registry's current verdict on an instance, which is never cached."""
+        request = replace(request, service=await self.full_name(request.service))
+        return wire.decode_ready_status(await self.requests.send(wire.READY, lambda: request))
 
     @on_client_loop
     async def report_attempts(self, report: AttemptReport, timeout_s: float) -> ReportReceipt:

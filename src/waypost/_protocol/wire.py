@@ -17,6 +17,7 @@ from waypost._protocol.configuration import ConfigurationRequest, ConfigurationR
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, Grants
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.readiness import ReadyRequest, ReadyStatus
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.trust_rules import TrustRule
@@ -137,6 +138,11 @@ CONFIGURE: Final = 59
 """The frame kind that compares, applies or exports a configuration (see ``configuration``).
 
 The body is a ``ConfigurationRequest``. The response is a ``PIECE`` frame with the result.
+"""
+READY: Final = 96
+"""The frame kind that requests an instance's readiness. The kinds from 64 to 95 are for peers.
+
+The body is a ``ReadyRequest``. The response is a ``PIECE`` frame with the ``ReadyStatus``.
 """
 
 # Frames sent by either side
@@ -1029,6 +1035,8 @@ decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
 decode_rule = msgspec.msgpack.Decoder(RoutingRule | None).decode
 decode_lanes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_rules = msgspec.msgpack.Decoder(dict[ServiceName, RoutingRule | None]).decode
+decode_ready = msgspec.msgpack.Decoder(ReadyRequest).decode
+decode_ready_status = msgspec.msgpack.Decoder(ReadyStatus).decode
 decode_rollout = msgspec.msgpack.Decoder(RolloutRequest).decode
 decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode
 decode_configuration_request = msgspec.msgpack.Decoder(ConfigurationRequest).decode

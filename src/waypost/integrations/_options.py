@@ -23,7 +23,7 @@ class ServeOptions(TypedDict, total=False):
         id: The instance id. Defaults to a generated, unique id.
         weight: The share of traffic relative to other instances, for the "weighted" policy.
         zone: The availability zone of the instance. Defaults to ``$WAYPOST_ZONE``.
-        version: The version of the software that the instance runs.
+        version: The version that the instance runs. Defaults to ``$WAYPOST_VERSION``.
         lane: The lane to register in, which also marks the calls that the requests make. Defaults
             to ``$WAYPOST_LANE``.
         tags: Labels that consumers can filter by.

@@ -143,6 +143,7 @@ _REST = {
     ),
     "POST /api/v1/keys": _bodies({"key": f"odd/{TEXT}", "value": HUGE, "revision": 0}),
     "GET /api/v1/services/{service}": _queries(_MANY_TAGS, "health=any", service="orders"),
+    "GET /api/v1/ready/{service}": _queries("version=%22", f"instance={ID}"),
     "GET /api/v1/watch": _queries("since=1", f"since={HIGHEST}&service=orders"),
     "PUT /api/v1/rollouts/{service}": _bodies({"version": TEXT, "steps": [5e-324]}),
     "GET /api/v1/rollouts": _PLAIN,
@@ -426,6 +427,7 @@ NATIVE: dict[int, list[object]] = {
         wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)
         for what in get_args(get_type_hints(wire.Inspect)["what"])
     ],
+    wire.READY: [("orders", TEXT, TEXT), ("odd", "", ID), ("odd", HUGE)],
     wire.ROLLOUT: [
         (service, action, TEXT, {"steps": (5e-324, 100), "witnesses": (TEXT,)})
         for service in ("orders", "odd")

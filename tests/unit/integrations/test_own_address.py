@@ -21,12 +21,12 @@ from starlette.applications import Starlette
 import waypost
 from tests.support.waiting import poll_until
 from waypost._client import own_host
+from waypost._protocol.readiness import PROBE_PATH
 from waypost.integrations._inbound import first_request, measured_apps, own_address, own_sockets
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredWsgi
 from waypost.integrations._inbound.own_address import (
     PROBE_HEADER,
-    PROBE_PATH,
     AddressSearch,
     Listening,
     why_unverified,

@@ -18,10 +18,18 @@ from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client import own_host
 from waypost._client.connection import Connection
+from waypost._protocol.commands import Apply
+from waypost._protocol.configuration import ConfigurationRequest
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.identities import Grants
+from waypost._protocol.readiness import REASONS, ReadyState
+from waypost._protocol.rollouts import RolloutAction, RolloutRequest
 from waypost._server.app import _public_host
+from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
+from waypost.errors import Invalid
 from waypost.integrations._inbound import server_registration
 from waypost.integrations._inbound.async_server import AsyncServer
+from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.readiness import readiness_response
 from waypost.integrations._inbound.server_registration import ServerRegistration
@@ -29,12 +37,14 @@ from waypost.integrations._inbound.workers import SoleWorker
 
 
 @asynccontextmanager
-async def server(registry: str, **more: Any) -> AsyncIterator[None]:
+async def server(
+    registry: str, meter: LoadMeter | None = None, **more: Any
+) -> AsyncIterator[ServerRegistration]:
     options: Any = {"registry": registry, "port": 9, **more}
-    registration = ServerRegistration("orders", None, options)
-    registration.start(lambda: Listening("", 9))
+    registration = ServerRegistration("orders", meter, options)
+    registration.start(lambda: Listening("", 9), is_worker=True)
     try:
-        yield
+        yield registration
     finally:
         await asyncio.to_thread(registration.stop, drain=False)
 
@@ -92,10 +102,93 @@ async def test_bad_connection_string_fails_readiness(secured: LocalServer, fault
         await wait_until(is_refused, "readiness reports the refusal")
 
 
-@pytest.mark.parametrize("registry", ["127.0.0.1:1", "static:billing=127.0.0.1:1"])
-async def test_server_is_ready_without_a_registry(registry: str) -> None:
-    async with server(registry):
+async def test_server_with_a_static_list_is_ready() -> None:
+    async with server("static:billing=127.0.0.1:1"):
         await wait_until(is_ready, "the server is ready")
+
+
+async def waits_as(state: ReadyState) -> None:
+    def has_state() -> bool:
+        status, _, body = readiness_response()
+        assert status == 503
+        return body.decode().strip() == REASONS[state]
+
+    await wait_until(has_state, f"the state is {state}")
+
+
+async def act(node: LocalServer, action: RolloutAction) -> None:
+    await node.features.rollouts.handle(RolloutRequest("orders", action, "2"))
+
+
+async def has_looked(hook: ServerRegistration) -> None:
+    looks = list[None]()
+    hook.on_look = lambda: looks.append(None)
+    await wait_until(lambda: len(looks) > 3, "the hook has updated its state")
+
+
+async def test_server_that_cannot_register_is_not_ready() -> None:
+    async with server("127.0.0.1:1") as hook:
+        await has_looked(hook)
+        await waits_as("unregistered")
+
+
+async def test_server_waits_for_the_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WAYPOST_VERSION", "2")
+    async with running_server() as node:
+        await act(node, "start")
+        async with server(node.native_address, meter := LoadMeter()):
+            await waits_as("canary")
+            await act(node, "abort")
+            await waits_as("rejected")
+            await act(node, "promote")
+            await wait_until(is_ready, "the server is ready")
+
+    assert meter.version == "2"
+    assert not is_ready()
+
+
+async def test_server_waits_for_its_checks() -> None:
+    checks = [waypost.Check(tcp=True)]
+    async with running_server() as node, server(node.native_address, checks=checks):
+        await waits_as("unhealthy")
+
+
+async def test_replaced_worker_stays_ready_after_a_rejection_and_in_an_outage(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    workers = SoleWorker()
+    workers.is_shared = True
+    monkeypatch.setattr(server_registration, "join_workers", lambda *_, **__: workers)
+    monkeypatch.setattr(server_registration, "supervisor_id", lambda: 1)
+    async with running_server() as node:
+        async with server(address := node.native_address, version="2"):
+            await wait_until(is_ready, "the server is ready")
+            await act(node, "start")
+            await act(node, "abort")
+        async with server(address, version="2") as hook:
+            await has_looked(hook)
+            assert is_ready()
+    async with server(address, version="2") as hook:
+        await has_looked(hook)
+        assert is_ready()
+
+
+@pytest.mark.parametrize(("grant", "lane"), [("register", None), ("lanes", "fix")])
+async def test_grant_to_register_is_enough(
+    secured: LocalServer, grant: str, lane: str | None
+) -> None:
+    grants = {"register": (), "resolve": (), grant: ("shop/orders",)}
+    lanes = Apply("test", {"shop/orders": DeclaredService(lanes=True)})
+    with using_principal(OperatorPrincipal(secured.node.writes)):
+        await secured.features.configuration.handle(ConfigurationRequest("apply", lanes))
+    token = await allow(secured, "orders", namespace="shop", **grants)
+    async with server(connection_string_for(secured, token), lane=lane):
+        await wait_until(is_ready, "the server is ready")
+
+
+def test_readiness_path_is_refused_as_a_check() -> None:
+    with pytest.raises(Invalid, match="waits for that check"):
+        ServerRegistration("orders", None, {"checks": [waypost.Check(http="/.waypost-ready")]})
 
 
 async def test_registration_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -42,6 +42,7 @@ from waypost._cli.terminal import visible, warn
 from waypost._client import signals
 from waypost._client.check import complete_checks
 from waypost._client.connect import is_on
+from waypost._client.core import VERSION_VARIABLE
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
 from waypost._client.options import NOT_REGISTERED, REGISTER_VARIABLE
@@ -105,7 +106,12 @@ def _json_file(path: str) -> dict[str, Any]:
     help="A metadata entry. Can be repeated.",
 )
 @click.option("--zone", default="", help="The zone that the instance runs in.")
-@click.option("--version", default="", help="The version of the service.")
+@click.option(
+    "--version",
+    envvar=VERSION_VARIABLE,
+    default="",
+    help=f"The version of the service. [env: {VERSION_VARIABLE}]",
+)
 @click.option(
     "--lane",
     default="",

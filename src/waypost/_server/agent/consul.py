@@ -21,6 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from waypost._protocol.health_checks import ORIGIN_HEADER
+from waypost._protocol.readiness import READY_PREFIX
 from waypost._server.agent import forwarding
 from waypost._server.agent.clients import ClientPolicy, check_origin_of
 from waypost._server.agent.consul_reads import ConsulReads, is_blocking_query
@@ -130,10 +131,10 @@ class ConsulProxy:
             return BufferedResponse.of(
                 f"{problem or 'ok'}\n".encode(), 503 if problem else 200, PLAIN
             )
-        if not path.startswith("/v1/") and path not in forwarding.GATEWAY_PATHS:
+        if not path.startswith(("/v1/", READY_PREFIX)) and path not in forwarding.GATEWAY_PATHS:
             raise ConsulError(
                 404,
-                "An agent serves only the Consul API, under /v1/, and "
+                f"An agent serves only the Consul API under /v1/, {READY_PREFIX}NAME, "
                 f"{' and '.join(forwarding.GATEWAY_PATHS)}. Send the request to a node.",
             )
         query = ConsulQuery(http.query_string, headers)

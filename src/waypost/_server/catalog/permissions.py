@@ -507,6 +507,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.RESOLVE: _may_see,
     wire.WATCH: _may_see,
     wire.EXPIRED: _may_see,
+    wire.READY: _may_see,
     wire.TRAFFIC: _may_call,
     wire.ATTEMPTS: _may_call,
     wire.OVERDUE: _may_call,

@@ -7,12 +7,12 @@ from aiohttp import web
 
 from waypost._client.lanes import context_lane
 from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.readiness import PROBE_PATH
 from waypost._protocol.statuses import EXCEPTION, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (
     PROBE_HEADER,
-    PROBE_PATH,
     Listening,
     is_probe_for,
 )

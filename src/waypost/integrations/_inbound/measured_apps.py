@@ -18,13 +18,13 @@ from waypost._client.host_names import is_ip_address
 from waypost._client.lanes import LaneScope, context_lane
 from waypost._protocol import health_checks
 from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.readiness import PROBE_PATH
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_close, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.departed_callers import has_left_asgi, has_left_wsgi
 from waypost.integrations._inbound.load_meter import NOTICEABLE_NS, LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (
     PROBE_HEADER,
-    PROBE_PATH,
     is_listening,
     is_probe_for,
 )

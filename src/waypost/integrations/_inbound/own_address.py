@@ -24,10 +24,10 @@ from waypost._client.own_host import routed_address
 from waypost._client.registration import EVERYWHERE
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.os_errors import failure_reason
+from waypost._protocol.readiness import PROBE_PATH
 from waypost.integrations._inbound.own_sockets import SocketAddress, own_addresses
 from waypost.model import dotted_name
 
-PROBE_PATH: Final = "/.waypost-ready"
 PROBE_HEADER: Final = "x-waypost-ready"
 """Marks the response to a probe. In a request, it names the service that must respond."""
 _PROBE_S: Final = 1.0

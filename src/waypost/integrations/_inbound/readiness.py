@@ -1,34 +1,34 @@
 """The response to ``GET /.waypost-ready``, which gates rolling deployments.
 
-A server is not ready while the registry refuses to register it, because a rollout would then
-replace working instances with instances that no consumer can find. An unreachable registry does not
-affect readiness, because an outage of the registry must not stop deployments or restart servers.
+A server becomes ready when the registry reports that its instance is healthy and its version is
+accepted. It then stops polling, because a later verdict or an outage of the registry must not take
+running servers out of a load balancer. Only a refused registration makes it unready again.
 """
 
 import mmap
 from http import HTTPStatus
-from typing import Final, Literal, get_args
+from typing import Final
 
+from waypost._protocol.readiness import REASONS, ReadyState
 from waypost.integrations._inbound.own_address import PROBE_HEADER
 
-RegistrationVerdict = Literal["unknown", "not_refused", "refused"]
-"""The registry's verdict on a server. It is "unknown" until the first attempt has ended."""
-_VERDICTS: Final[tuple[RegistrationVerdict, ...]] = get_args(RegistrationVerdict)
+_STATES: Final = tuple(REASONS)
 
 
 class Readiness:
-    """The verdict on one registration, in memory that is shared with forked workers."""
+    """The state of one registration, in memory that is shared with forked workers."""
 
-    def __init__(self) -> None:
+    def __init__(self, state: ReadyState = "unregistered") -> None:
         self._index = mmap.mmap(-1, 1)
+        self.state = state
 
     @property
-    def verdict(self) -> RegistrationVerdict:
-        return _VERDICTS[self._index[0]]
+    def state(self) -> ReadyState:
+        return _STATES[self._index[0]]
 
-    @verdict.setter
-    def verdict(self, verdict: RegistrationVerdict) -> None:
-        self._index[0] = _VERDICTS.index(verdict)
+    @state.setter
+    def state(self, state: ReadyState) -> None:
+        self._index[0] = _STATES.index(state)
 
 
 required: Final[set[Readiness]] = set()
@@ -36,16 +36,10 @@ required: Final[set[Readiness]] = set()
 
 
 def readiness_response() -> tuple[HTTPStatus, list[tuple[str, str]], bytes]:
-    """Return the status, headers and body that describe the readiness of this process.
-
-    The body omits the registry's error, because anyone who can reach the server can read it.
-    """
-    verdicts = {each.verdict for each in tuple(required)}
-    problem = b""
-    if "refused" in verdicts:
-        problem = b"The registry refused to register this server. See the server's log.\n"
-    elif "unknown" in verdicts:
-        problem = b"This server is being registered.\n"
+    """Return the status, headers and body that describe the readiness of this process."""
+    # A probe can arrive before the hook has started, or after it has stopped.
+    states: set[ReadyState] = {each.state for each in tuple(required)} or {"unregistered"}
+    problem = "".join(f"{REASONS[each]}\n" for each in sorted(states) if each != "ready").encode()
     headers = [
         (PROBE_HEADER, "1"),
         ("content-type", "text/plain"),

@@ -7,11 +7,12 @@ from sanic import HTTPResponse
 
 from waypost._client.lanes import LaneScope
 from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.readiness import PROBE_PATH
 from waypost._protocol.statuses import EXCEPTION, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.load_meter import MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, is_probe_for
+from waypost.integrations._inbound.own_address import PROBE_HEADER, is_probe_for
 from waypost.integrations._inbound.readiness import readiness_response
 from waypost.integrations._inbound.request_kinds import kind_of
 from waypost.integrations._inbound.target_check import (

@@ -26,13 +26,14 @@ from waypost._client.arguments import (
     validate_types,
 )
 from waypost._client.connect import connect_options
-from waypost._client.core import ZONE_VARIABLE, open_core
+from waypost._client.core import VERSION_VARIABLE, ZONE_VARIABLE, open_core
 from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.lanes import name_in_lane
 from waypost._client.loop_watchdog import LoopWatchdog
-from waypost._client.namespace import DefaultNamespace
+from waypost._client.namespace import DefaultNamespace, verbatim
 from waypost._client.options import NOT_REGISTERED, ConnectOptions
-from waypost._client.os_threads import Flag, refuse_eventlet, run_in_thread, start_thread
+from waypost._client.os_threads import Flag, OsFuture, refuse_eventlet, run_in_thread, start_thread
+from waypost._client.readiness import follow_readiness
 from waypost._client.registration import (
     Registration,
     RegistrationRequest,
@@ -43,6 +44,7 @@ from waypost._client.registration import (
 from waypost._client.registry import Registry, core_of
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, is_readiness_url
 from waypost.errors import Invalid, WaypostError
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import Listening, why_unverified
@@ -132,11 +134,15 @@ class ServerRegistration:
         # Validate now, because errors on the background thread would only be logged.
         # None selects the default, as in version=os.environ.get("VERSION").
         self.details = {key: value for key, value in details.items() if value is not None}
+        self.details.setdefault("version", os.environ.get(VERSION_VARIABLE, ""))
         validate_types(**self.details)
         validate_choice("health", details.get("health", "passing"), HEALTHS)
         validate_tags(details.get("tags", ()))
         validate_meta(details.get("meta"))
-        validate_checks(details.get("checks"))
+        if any(
+            is_readiness_url(each.http) for each in validate_checks(details.get("checks")) or ()
+        ):
+            raise Invalid(REASONS["circular"], field="checks")
         consumer_name.served.append(self._service)
         self._hooked = HookedService(self._service, self.host, options.get("port"))
         self._meter, self._address, self._is_http = meter, registry, is_http
@@ -148,6 +154,9 @@ class ServerRegistration:
         self._registration: Registration | None = None
         self._request: RegistrationRequest | None = None
         self._readiness = Readiness()
+        self._state: ReadyState = "unregistered"
+        """The registry's latest response, if this worker is the registrar."""
+        self._polling: OsFuture[None] | None = None
         self._is_announced = False
         self.on_look: Callable[[], object] = lambda: None
         """A callback that runs periodically while the server is serving."""
@@ -197,6 +206,7 @@ class ServerRegistration:
                 _log_visibly(f"Waypost deregistered {self.name}, because its server has stopped.")
                 self._hooked.note_stop()
                 self._hooked.socket = self._registration = None
+                self._readiness.state = "unregistered"
                 self._is_searching, self._why_critical = True, ""
 
         def serve(found: Listening) -> bool:
@@ -222,10 +232,9 @@ class ServerRegistration:
             return self._live(registry, found, workers, program) and not self._stopping.is_set
 
         required.discard(self._readiness)  # It may belong to the process that forked this one.
-        self._readiness = Readiness()
+        self._readiness = Readiness("unregistered" if options.needs_registration else "ready")
         self._hooked.is_registered = options.needs_registration
-        if options.needs_registration:
-            required.add(self._readiness)
+        required.add(self._readiness)
         self._stopping, self._registration = Flag(), None
         self._is_searching, self._why_critical = True, ""
         self._drains = self._is_blocked = False
@@ -273,7 +282,7 @@ class ServerRegistration:
         if (meter := self._meter) is None:
             return
         meter.instance_id = self.details.get("id", "")
-        meter.version, meter.traffic = self.details.get("version", ""), core_of(registry).traffic
+        meter.version, meter.traffic = self.details["version"], core_of(registry).traffic
         if meter.traffic is not None:
             meter.traffic.report_as_provider(meter.count_successes)
         client_loop_of(registry).submit(registry.report_load(meter.take))
@@ -316,6 +325,7 @@ class ServerRegistration:
         self._start_reports(registry)
         watching = program and client_loop_of(registry).submit(self._watch(program))
         may_go_on, looked_s = False, monotonic()
+        self._polling = None
         try:
             while not self._stopping.is_set:
                 if self.may_serve_again and monotonic() > looked_s + SLOW_LOOK_S:
@@ -331,8 +341,8 @@ class ServerRegistration:
             self._refused(error)
             return False
         finally:
-            if watching:
-                watching.cancel()
+            for task in filter(None, (watching, self._polling)):
+                task.cancel()
             with suppress(WaypostError):  # The client may already be closed at exit.
                 core = core_of(registry)
                 client_loop_of(core).wait(core.disconnect() if may_go_on else core.close())
@@ -364,6 +374,8 @@ class ServerRegistration:
             )
             if (before := workers.read()) is not None:
                 request.go_on_from(before.id, before.incarnation)
+                self._adopt(before)  # During an outage, the registration blocks for seconds.
+            self._state = before.state if before else "unregistered"
             # A takeover from another worker is not a new registration.
             self._is_announced = before is not None and before.incarnation > 0
             self._registration = client_loop_of(registry).wait(request.start())
@@ -374,20 +386,39 @@ class ServerRegistration:
                 self._refused(refusal)
             elif self._registration.state == "registered":
                 self._announce(registry, instance)
+                if self._polling is None and self._state != "ready":
+                    self._polling = client_loop_of(registry).submit(self._poll(registry, instance))
             own = SharedInstance(
-                instance.id, instance.incarnation, os.getpid(), bool(refusal), supervisor_id()
+                instance.id,
+                instance.incarnation,
+                os.getpid(),
+                bool(refusal),
+                supervisor_id(),
+                self._state,
             )
             if shared != own:
                 workers.note(shared := own)
         if shared is not None:
-            if self._meter is not None:
-                self._meter.instance_id = shared.id
-            self._readiness.verdict = "refused" if shared.is_refused else "not_refused"
+            self._adopt(shared)
+
+    def _adopt(self, shared: SharedInstance) -> None:
+        if self._meter is not None:
+            self._meter.instance_id = shared.id
+        self._readiness.state = "refused" if shared.is_refused else shared.state
+
+    async def _poll(self, registry: Registry, instance: Instance) -> None:
+        """Follow the readiness of the instance until it is ready."""
+        request = ReadyRequest(verbatim(instance.service), instance.version, instance.id)
+        async for state, error in follow_readiness(core_of(registry), request):
+            # Kubernetes does not show the body of a failed probe. Checks always start as failed.
+            if state not in (self._state, "ready", "unhealthy"):
+                _log_visibly(f"{self.name} is not ready. {error or REASONS[state]}")
+            self._state = state
 
     def _refused(self, error: WaypostError) -> None:
-        if self._readiness.verdict != "refused":
+        if self._readiness.state != "refused":
             log.error("%s is running but could not be registered. %s", self.name, error)
-        self._readiness.verdict, self._is_announced = "refused", False
+        self._readiness.state, self._is_announced = "refused", False
         required.add(self._readiness)
 
     def _announce(self, registry: Registry, instance: Instance) -> None:

@@ -26,13 +26,14 @@ import msgspec
 
 from waypost._client.forks import running_uwsgi
 from waypost._file_locks import ByteLock
+from waypost._protocol.readiness import ReadyState
 
 log = logging.getLogger("waypost.integrations")
 
 _NOTE_BYTES: Final = 256
 """The fixed size of the instance record in the lock file.
 
-The size is enough for the longest instance id, an incarnation number and two process ids.
+The size is enough for the longest instance id, an incarnation number, two process ids and a state.
 The bytes that are locked follow the record.
 """
 
@@ -45,6 +46,8 @@ class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
     is_refused: bool = False
     supervisor: int | None = None
     """The ``supervisor_id`` of the registrar."""
+    state: ReadyState = "unregistered"
+    """The latest readiness. A worker that takes over a ready instance does not poll again."""
 
 
 class SoleWorker:

@@ -98,6 +98,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "GET {one}/override": [Attempt("see", f"{INSTANCE_PATH}/override")],
     "PUT {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override", {"enabled": False})],
     "DELETE {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override")],
+    "GET /api/v1/ready/{service}": [Attempt("see", "/api/v1/ready/orders?instance=o-1")],
     "GET /api/v1/traefik": [Attempt("see", "/api/v1/traefik?service=orders")],
     "POST /api/v1/reports": [
         Attempt(

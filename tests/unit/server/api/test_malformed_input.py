@@ -272,6 +272,7 @@ NATIVE_CHECK = ["c", "", "http", "http://127.0.0.1:9/", 9_000, 0, 0, "GET", {"a"
         (wire.INSPECT, ["at", "web", "", 5]),
         (wire.INSPECT, ["overview", "", "", 0, 0, 5]),
         (wire.INSPECT, ["rollouts"]),
+        (wire.READY, ["web", "2", "a"]),
         (wire.ROLLOUT, ["web", "start", "2", {"steps": [1, 50], "witnesses": ["a"]}]),
         (wire.CONFIGURE, ["apply", [71, "git", {"web": {"rollout": {"steps": [1]}}}, {"a": {}}]]),
         (wire.CONFIGURE, ["diff", [71, "git", {}, {}, True, {"a": [["web"]]}, {}, "a", True]]),

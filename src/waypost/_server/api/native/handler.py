@@ -37,6 +37,7 @@ from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watch import NativeWatches
 from waypost._server.features.checks.agent_sessions import RUN_AGENT
 from waypost._server.features.container import Features
+from waypost._server.features.traffic.rollouts.readiness import readiness_of
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import (
@@ -105,6 +106,7 @@ _AGENT_REQUESTS: Final = (
 _PER_SERVICE_REQUESTS: Final = (
     wire.WATCH,
     wire.EXPIRED,
+    wire.READY,
     wire.CHECKS,
     wire.DRAIN,
     wire.VERIFY,
@@ -338,6 +340,9 @@ class RequestHandler:
                 self._respond_later(
                     frame_id, wire.PIECE, lambda: rollouts.handle(rollout, self._client_address)
                 )
+            case wire.READY:
+                ready = _bounded(wire.decode_ready(body))
+                self._respond_later(frame_id, wire.PIECE, lambda: readiness_of(self._node, ready))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
             case wire.TRAFFIC:

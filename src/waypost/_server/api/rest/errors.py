@@ -39,9 +39,10 @@ class Problem(msgspec.Struct, frozen=True, gc=False):
 
 
 class NotReady(Unavailable):
-    """The node is not accepting writes.
+    """The node is not accepting writes, or the requested instance is not ready.
 
-    Use another node until this one has a leader and a working disk, and has caught up.
+    Use another node until this one has a leader and a working disk, and has caught up. For an
+    instance, the message gives the reason.
     """
 
     code = "not-ready"

@@ -4,12 +4,15 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from waypost._protocol.readiness import ReadyRequest
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutRequest
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.requests import read_body
 from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.errors import NotReady
 from waypost._server.api.rest.handlers import json_response
+from waypost._server.features.traffic.rollouts.readiness import readiness_of
 from waypost.model._limits import TEXT_CHARS_MAX
 
 
@@ -48,6 +51,14 @@ async def start_rollout(call: Call, body: RolloutBody) -> Response:
 
 async def control_rollout(call: Call, body: ActionBody) -> Response:
     return await _respond(call, RolloutRequest(call.service, body.action, body.version))
+
+
+async def get_readiness(call: Call) -> Response:
+    request = ReadyRequest(call.service, call.query.one("version"), call.query.one("instance"))
+    status = await readiness_of(call.registry.node, request)
+    if status.state != "ready":
+        raise NotReady(status.why)
+    return json_response(status)
 
 
 async def _respond(call: Call, request: RolloutRequest) -> Response:

@@ -10,6 +10,7 @@ from waypost._protocol.attempts import AttemptReport, ReportReceipt
 from waypost._protocol.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.overrides import OverrideList
+from waypost._protocol.readiness import READY_PREFIX, ReadyStatus
 from waypost._protocol.rollouts import RolloutList, RolloutStatus
 from waypost._protocol.routing import Split, SplitList
 from waypost._protocol.wire import NodeStatus
@@ -380,6 +381,20 @@ _ROLLOUT_OPERATIONS: Final = (
         access=Access.OPERATE,
         body=rollouts.ActionBody,
         responses={200: RolloutStatus},
+    ),
+    Operation(
+        method="GET",
+        path=READY_PREFIX + "{service}",
+        handler=rollouts.get_readiness,
+        summary="Check that an instance is healthy and its version is accepted",
+        access=Access.RESOLVE,
+        description="Pass one or both parameters. Until the instance is ready, the status is 503 "
+        "with the reason. Agents also serve this path, without a cache.",
+        parameters=(
+            Parameter("version", "Only consider instances with this version."),
+            Parameter("instance", "Only consider instances with this id, host or `host:port`."),
+        ),
+        responses={200: ReadyStatus},
     ),
 )
 OPERATIONS: Final = (

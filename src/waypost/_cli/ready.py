@@ -1,0 +1,75 @@
+"""The ``waypost ready`` command, which gives the verdict on a version to scripts and probes."""
+
+import time
+from contextlib import aclosing
+from typing import Final
+
+import click
+
+import waypost
+from waypost._cli import exits, output
+from waypost._cli.client_calls import client_command
+from waypost._cli.options import duration
+from waypost._cli.terminal import echo
+from waypost._client.core import VERSION_VARIABLE
+from waypost._client.lanes import name_in_lane
+from waypost._client.readiness import follow_readiness
+from waypost._client.registry import core_of
+from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, ReadyStatus
+
+_EXIT_CODES: Final[dict[ReadyState, int]] = {
+    "ready": exits.OK,
+    "unregistered": exits.UNKNOWN,
+    "unhealthy": exits.NONE_HEALTHY,
+    "circular": exits.NONE_HEALTHY,
+    "rejected": exits.NOT_AS_WANTED,
+    "canary": exits.PAUSED,
+}
+
+
+@click.command(short_help="Wait until a version is healthy and accepted.")
+@click.argument("name")
+@click.option(
+    "--version",
+    envvar=VERSION_VARIABLE,
+    default="",
+    help=f"Wait for an instance of this version. [env: {VERSION_VARIABLE}]",
+)
+@click.option("--instance", default="", help="Wait for the instance with this ID or HOST[:PORT].")
+@click.option(
+    "--timeout",
+    type=duration,
+    default="10m",
+    show_default=True,
+    metavar="DURATION",
+    help="How long to keep trying, also while the registry is down. 0 sends one request.",
+)
+@client_command("get the readiness of {name}")
+async def ready(
+    registry: "waypost.Registry", name: str, version: str, instance: str, timeout: float
+) -> int:
+    """Wait until an instance of the service NAME is healthy and its version is accepted.
+
+    \b
+    Exit codes: 0 ready, 5 rejected. After the timeout: 1 not registered,
+    2 not healthy, 3 no response from the registry, 6 still a canary.
+    """
+    request = ReadyRequest(name_in_lane(name), version, instance)
+    ends_s, shown = time.monotonic() + timeout, ""
+    async with aclosing(follow_readiness(core_of(registry), request)) as states:
+        while True:
+            state, error = await anext(states)
+            is_late = time.monotonic() >= ends_s
+            if error and (is_late or exits.exit_code_of(error) != exits.NO_RESPONSE):
+                raise error
+            if state != shown:
+                _show(shown := state)
+            if is_late or state in ("ready", "rejected"):
+                return _EXIT_CODES[state]
+
+
+def _show(state: ReadyState) -> None:
+    if output.is_for_people():
+        echo(REASONS[state])
+    else:
+        output.print_json(ReadyStatus(state, REASONS[state]))

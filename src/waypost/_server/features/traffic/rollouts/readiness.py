@@ -1,0 +1,69 @@
+"""Decide whether an instance is ready, which is rule 5 of ``docs/explanation/versions.md``.
+
+The instances and the rule come from one revision of this site's catalog. A version becomes a canary
+in the log entry that registers it, so it cannot appear as accepted in between.
+"""
+
+from waypost._protocol import wire
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.readiness import (
+    REASONS,
+    ReadyRequest,
+    ReadyState,
+    ReadyStatus,
+    is_readiness_url,
+)
+from waypost._protocol.routing import RoutingRule
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.auth.principals import require_request
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Invalid
+from waypost.model import Record, ServiceName, validate_service
+
+
+async def readiness_of(node: Node, request: ReadyRequest) -> ReadyStatus:
+    """Return "ready" if a matching instance is healthy, and all matching versions are accepted.
+
+    Raises:
+        Invalid: The request names neither a version nor an instance.
+        Denied: The principal may neither register nor resolve the service.
+        Unavailable: The node cannot confirm that it is up to date.
+    """
+    service = validate_service(request.service)
+    require_request(wire.READY, "resolve", service)
+    if not (request.version or request.instance):
+        raise Invalid(
+            "The version and the instance are both empty. Name at least one.", field="version"
+        )
+    await node.barrier()  # A node that lags may have missed the start of a rollout.
+    state = await _state_of(node.catalog, service, request)
+    return ReadyStatus(state, REASONS[state])
+
+
+async def _state_of(catalog: Catalog, service: ServiceName, request: ReadyRequest) -> ReadyState:
+    rule = catalog.routing(service) or RoutingRule()
+    # Every hook polls with its id, which must not need a scan of a large service.
+    named = (catalog.service(service) or {}).get(request.instance)
+    versions, is_healthy, is_circular = set[str](), False, False
+    async for record in cooperatively([named] if named else catalog.records(service)):
+        if _matches(record, request):
+            versions.add(record.instance.version)
+            is_healthy |= record.health in ("passing", "warning") and not record.suspect
+            checks = catalog.checks.own((service, record.instance.id))
+            is_circular |= any(is_readiness_url(each.check.target) for each in checks)
+    # A version that was rejected for its crashes may have no instance left.
+    verdicts = set(map(rule.verdict_on, versions or [request.version]))
+    if "rejected" in verdicts:
+        return "rejected"
+    if not versions:
+        return "unregistered"
+    if not is_healthy:
+        return "circular" if is_circular else "unhealthy"
+    return "canary" if "canary" in verdicts else "ready"
+
+
+def _matches(record: Record, request: ReadyRequest) -> bool:
+    instance = record.instance
+    names = "", instance.id, instance.host, join_host_port(instance.host, instance.port)
+    return request.version in ("", instance.version) and request.instance in names

@@ -1,0 +1,78 @@
+"""The readiness URL of nodes and agents."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.agents import running
+from tests.support.clusters import Cluster
+from tests.support.nodes import LocalServer
+from tests.support.tcp import relay_to
+from waypost._protocol.health_checks import Check
+from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState
+from waypost._protocol.rollouts import RolloutRequest
+from waypost._server.agent import forwarding
+from waypost._server.features.traffic.rollouts.readiness import readiness_of
+from waypost.errors import Unavailable
+from waypost.model import Instance
+
+PATH = "/api/v1/ready/orders"
+
+
+async def expect(server: LocalServer, query: str, state: ReadyState) -> None:
+    response = await server.request(f"{PATH}?{query}", 200 if state == "ready" else 503)
+    assert REASONS[state] in response.text
+
+
+async def test_only_matching_instances_count(server: LocalServer) -> None:
+    await expect(server, "version=1", "unregistered")
+    await server.features.rollouts.handle(RolloutRequest("orders", "start", "2"))
+    await server.register("orders", "a", host="127.1.0.1", port=81, version="1")
+    await server.register("orders", "b", host="127.1.0.1", port=82, version="2")
+
+    for query in ("version=1", "instance=a", "instance=127.1.0.1:81"):
+        await expect(server, query, "ready")
+    for query in ("version=2", "instance=b", "instance=127.1.0.1"):
+        await expect(server, query, "canary")
+    for query in ("version=3", "version=2&instance=a", "version=1&instance=127.1.0.2"):
+        await expect(server, query, "unregistered")
+    await server.request(f"{PATH}?version=", 400)
+
+
+async def test_check_that_waits_for_itself_is_reported(server: LocalServer) -> None:
+    checks = (Check("web", kind="http", target="http://127.0.0.1:1/.waypost-ready"),)
+    await server.registry.register(Instance("orders", "a", "127.0.0.1", 1), ttl_ms=0, checks=checks)
+
+    await expect(server, "instance=a", "circular")
+
+
+async def test_agent_applies_its_namespace_and_caches_nothing(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "HOLD_S", 0)
+    async with (
+        relay_to(server.native_address) as relay,
+        running(relay.address, namespace="shop") as agent,
+    ):
+        await agent.wait_for_sync()
+        url = f"http://{agent.agent.addresses['http']}{PATH}?version=1"
+        assert REASONS["unregistered"] in (await agent.get(url, 503)).text
+        await agent.register("orders", Meta={"version": "1"})
+        await agent.get(url)
+
+        relay.cut()
+        await agent.wait_for_sync(is_in_sync=False)
+        await agent.get(url, 500)
+
+
+@pytest.mark.virtual_time
+async def test_node_without_a_quorum_gives_no_verdict(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        await cluster.register("a", "one")
+        node, request = cluster.up["a"].node, ReadyRequest("orders", instance="one")
+        assert (await readiness_of(node, request)).state == "ready"
+        await cluster.kill("b", "c")
+
+        with pytest.raises(Unavailable):
+            await readiness_of(node, request)
