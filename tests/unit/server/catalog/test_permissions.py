@@ -186,7 +186,15 @@ def test_command_needs_its_grant_or_an_admin(kind: type[Any]) -> None:
 def test_native_request_needs_its_grant_or_an_admin(kind: int) -> None:
     enough = REQUESTS[kind]
     viewer = Identity("me", Grants(viewer=True), 1)
-    reads = wire.RESOLVE, wire.WATCH, wire.EXPIRED, wire.CHECKS, wire.CLUSTER, wire.ACCESS
+    reads = (
+        wire.RESOLVE,
+        wire.WATCH,
+        wire.EXPIRED,
+        wire.READY,
+        wire.CHECKS,
+        wire.CLUSTER,
+        wire.ACCESS,
+    )
     is_read = kind in (*reads, wire.AUDIT, wire.ACCESS_LOG)
 
     assert may_request(viewer, kind, "orders") == (is_read or ANYTHING in enough)

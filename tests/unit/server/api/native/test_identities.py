@@ -64,6 +64,7 @@ BODIES: dict[int, object] = {
     wire.TRAFFIC: ("pay", 5_000, {"orders": [("o-1", "", (1, 1))]}),
     wire.ATTEMPTS: {"attempts": [{"service": "orders", "status": 503}]},
     wire.OVERDUE: ("orders", "o-1"),
+    wire.READY: ("orders", "1"),
     wire.CLUSTER: wire.ClusterRequest("status"),
     wire.BACKUP: "default",
     wire.ACCESS: wire.AccessRequest("list"),
