@@ -66,8 +66,8 @@ PAGES = {
         "RolloutStatus RolloutList VersionFigures InstanceOverride "
         "OverrideList NodeStatus NodeProblem SiteStatus Build Description description_of "
         "DescriptionKind AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
-        "OverrideField PolicyName RegistrationState RolloutFailureAction RolloutState Severity "
-        "Source TrafficSource",
+        "OverrideField PolicyName RegistrationState RolloutFailureAction RolloutLabel RolloutState "
+        "Severity Source TrafficSource",
         "model",
     ),
     "exceptions": Page(

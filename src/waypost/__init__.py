@@ -66,6 +66,7 @@ _HOMES = {
     "RolloutStatus": "waypost._protocol.rollouts",
     "VersionFigures": "waypost._protocol.rollouts",
     "TrafficSource": "waypost._protocol.traffic",
+    "RolloutLabel": "waypost._protocol.routing",
     "RolloutState": "waypost._protocol.routing",
     "Split": "waypost._protocol.routing",
     "SplitList": "waypost._protocol.routing",

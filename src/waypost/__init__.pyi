@@ -23,7 +23,7 @@ from waypost._protocol.overrides import InstanceOverride, OverrideList
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan
 from waypost._protocol.rollouts import RolloutList, RolloutStatus, VersionFigures
-from waypost._protocol.routing import Rollout, RolloutState, Split, SplitList
+from waypost._protocol.routing import Rollout, RolloutLabel, RolloutState, Split, SplitList
 from waypost._protocol.traffic import TrafficSource
 from waypost._protocol.versions import Build
 from waypost._protocol.wire import (
@@ -140,6 +140,7 @@ __all__ = [
     "ResolveResult",
     "Rollout",
     "RolloutFailureAction",
+    "RolloutLabel",
     "RolloutList",
     "RolloutPlan",
     "RolloutState",
