@@ -34,7 +34,7 @@ STRUCTS = {
     if isinstance(each, type) and issubclass(each, msgspec.Struct) and not name.startswith("_")
 }
 INTERNAL = {
-    rollouts.RolloutList,  # This is JSON, which the HTTP reference describes.
+    *(rollouts.RolloutList, rollouts.VersionShare),  # The HTTP reference describes this JSON.
     # Only nodes write these, so they never appear in a client's frame.
     commands.PurgeRevoked,
     commands.RemoveMachine,
