@@ -3,10 +3,28 @@
 from typing import Any
 
 from waypost._protocol.rollout_plan import DURATION_MS_MAX, RolloutPlan
-from waypost._protocol.routing import Rollout
+from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._server.app import Server
 
 
 def lasting_rollout(version: str, **fields: Any) -> Rollout:
     """Return a rollout at a step of 5%, which a node leaves as it is. Write it with ``cas``."""
     plan = RolloutPlan(hold_ms=DURATION_MS_MAX, stall_timeout_ms=DURATION_MS_MAX)
     return Rollout(version, **{"limit": 5.0, "plan": plan, "callers": ()} | fields)
+
+
+def canary_rule(version: str, limit: float = 5, **fields: Any) -> RoutingRule:
+    """Return a rule that gives a version at most ``limit`` percent of the calls."""
+    return RoutingRule(rollout=lasting_rollout(version, limit=limit, **fields))
+
+
+def rejecting_rule(version: str, **fields: Any) -> RoutingRule:
+    """Return the rule that the rollback of a version leaves."""
+    rollout = lasting_rollout(version, state="rolled_back", **fields)
+    return RoutingRule(rollout=rollout, rejected=(version,))
+
+
+async def write_rule(server: Server, service: str, rule: RoutingRule) -> int:
+    """Replace a service's whole rule, and return the revision."""
+    before = server.node.catalog.routing_rules.get(service) or RoutingRule()
+    return await server.features.routing.write(service, rule, before.revision)

@@ -7,15 +7,16 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from tests.support.routing import canary_rule, rejecting_rule
 from tests.unit.balance.records import record
 from waypost._balance import POLICIES, Outcome, PolicyName, ServicePool, TrackedEndpoint
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.routing import RoutingRule
 from waypost.errors import NoInstance
 from waypost.model import Record
 
 EVERY_POLICY = pytest.mark.parametrize("policy", POLICIES)
 SPLIT = RoutingRule({"old": 80, "new": 20})
-ROLLOUT = RoutingRule(SPLIT.shares, rollout=Rollout("new", {"old": 100}))
+ROLLOUT = canary_rule("new", 20)
 MS = 1_000_000
 
 Behavior = Callable[[TrackedEndpoint], tuple[int, Outcome]]
@@ -264,9 +265,9 @@ def attempts(pool: ServicePool, key: str | None = None) -> list[str]:
 
 
 @EVERY_POLICY
-@pytest.mark.parametrize("rule", [SPLIT, ROLLOUT])
+@pytest.mark.parametrize("rule", [SPLIT, replace(ROLLOUT, rejected=("bad",))])
 def test_suspect_version_keeps_its_share(policy: PolicyName, rule: RoutingRule) -> None:
-    calls = Consumer([*suspects(old=2), *fleet(new=1, unlisted=1)], rule, policy).call(200)
+    calls = Consumer([*suspects(old=2), *fleet(new=1, bad=1)], rule, policy).call(200)
 
     assert (calls["old"], calls["new"]) == pytest.approx((160, 40), abs=2)
 
@@ -280,11 +281,18 @@ def test_attempts_follow_the_order_of_preference(policy: PolicyName, key: str | 
     assert attempts(pool, key)[2:] == ["unlisted-0", "bad-0"]
 
 
-def test_unlisted_version_precedes_a_rolled_back_one() -> None:
-    pool = Consumer(fleet(unlisted=1, bad=3), RoutingRule({"old": 100, "bad": 0}), "random").pool
+@pytest.mark.parametrize(
+    ("rule", "why"),
+    [
+        (RoutingRule({"old": 100, "bad": 0}), "has no share"),
+        (rejecting_rule("bad"), "was rejected"),
+    ],
+)
+def test_unlisted_version_precedes_an_excluded_one(rule: RoutingRule, why: str) -> None:
+    pool = Consumer(fleet(unlisted=1, bad=3), rule, "random").pool
 
     assert attempts(pool) == ["unlisted-0"]
-    assert "bad-0 gets 0% (version 'bad' has no share)" in str(pool.explain(None))
+    assert f"bad-0 gets 0% (version 'bad' {why})" in str(pool.explain(None))
 
 
 def test_suspect_of_a_healthy_version_receives_only_retries() -> None:
@@ -295,12 +303,34 @@ def test_suspect_of_a_healthy_version_receives_only_retries() -> None:
 
 
 @EVERY_POLICY
-@pytest.mark.parametrize("shares", [{"bad": 0}, {}], ids=str)
-def test_unlisted_versions_are_balanced_as_without_a_split(
-    policy: PolicyName, shares: dict[str, float]
+@pytest.mark.parametrize("rule", [rejecting_rule("bad"), RoutingRule()])
+def test_accepted_versions_are_balanced_as_without_a_rule(
+    policy: PolicyName, rule: RoutingRule
 ) -> None:
-    records, rule = fleet(a=3, b=1, bad=2), RoutingRule(shares)
-    unlisted = [each for each in records if each.instance.version not in shares]
+    records = fleet(a=3, b=1, bad=2)
+    accepted = [each for each in records if each.instance.version not in rule.rejected]
 
-    assert Consumer(records, rule, policy).call(600) == Consumer(unlisted, None, policy).call(600)
+    assert Consumer(records, rule, policy).call(600) == Consumer(accepted, None, policy).call(600)
     assert Consumer(fleet(bad=2), rule, policy).call(10)["bad"] == 10
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        (fleet(a=3, b=1, new=4, bad=9), {"a": 60, "b": 20, "new": 20, "bad": 0}),
+        (fleet(a=9, new=1, bad=9), {"a": 90, "new": 10}),
+        (fleet(new=1, bad=9), {"new": 100}),
+    ],
+    ids=["limit", "share by instances", "alone"],
+)
+def test_canary_gets_a_limited_share(records: list[Record], expected: dict[str, int]) -> None:
+    calls = Consumer(records, replace(ROLLOUT, rejected=("bad",)), "random").call(100)
+
+    assert {version: calls[version] for version in expected} == pytest.approx(expected, abs=2)
+
+
+def test_failing_canary_of_another_site_is_ejected() -> None:
+    consumer = Consumer(fleet(old=2, new=2), replace(ROLLOUT, is_remote=True), "random")
+
+    assert consumer.call(100)["new"] == pytest.approx(20, abs=2)
+    assert consumer.call(500, only("new", "failed_after_sending"))["new"] <= 20

@@ -45,7 +45,7 @@ FOUND_BY_THE_COMMAND = {
     "services.a = {}\nservices.A = {}": "services.A: The entry is already declared in",
     "services.a.rollout.steps = [50, 10]": "services.a.rollout.steps: ",
     "services.a.rollout.max_slowdown = nan": "services.a.rollout.max_slowdown: ",
-    'services.a.rollout.deadline = "1s"': "services.a.rollout.deadline: ",
+    'services.a.rollout.deadline = "1000h"': "services.a.rollout.deadline: ",
     'namespaces."a b" = {}': 'namespaces."a b": ',
     'identities.a = { register = ["a"], resolve = [""] }': "identities.a.resolve: ",
     "identities.anyone.admin = true": "identities.anyone.admin: ",

@@ -11,6 +11,7 @@ import pytest
 
 import waypost
 from tests.support.replicas import Replicas, replicas
+from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from waypost import testing
 from waypost._client import last_resort, live_views
@@ -23,7 +24,7 @@ from waypost.testing._registry import AsyncTemporaryRegistry
 
 @dataclass
 class Harness:
-    """A consumer of a stable version with all of the share, and of a rolled-back version."""
+    """A consumer of a stable version with all of the share, and of a version without any."""
 
     registry: AsyncTemporaryRegistry
     provider: waypost.Registry
@@ -129,7 +130,7 @@ async def test_unsent_post_moves_on_before_the_next_connection_test(
         assert (await client.post("http://orders/")).status_code == 200
 
 
-async def test_error_responses_do_not_move_calls_to_a_rolled_back_version(harness: Harness) -> None:
+async def test_error_responses_do_not_move_calls_to_an_excluded_version(harness: Harness) -> None:
     await harness.lose_stable(expires=False)
     harness.servers.faults += ["500"] * 4
 
@@ -154,15 +155,17 @@ async def test_timeouts_move_calls_away_from_a_suspect_version(harness: Harness)
 
 
 @pytest.mark.parametrize("expires", [False, True])
-async def test_lost_unlisted_version_precedes_a_rolled_back_one(
-    harness: Harness, expires: bool
+@pytest.mark.parametrize(("rule", "share"), [(rejecting_rule("2"), 100), (canary_rule("2"), 95)])
+async def test_lost_accepted_version_keeps_its_share(
+    harness: Harness, expires: bool, rule: RoutingRule, share: int
 ) -> None:
     assert harness.registry._running is not None
-    thread, command = harness.registry._running.thread, SetRouting("orders", RoutingRule({"2": 0}))
-    await asyncio.wrap_future(thread.submit(thread.server.registry.write([command])))
+    thread = harness.registry._running.thread
+    await asyncio.wrap_future(thread.submit(write_rule(thread.server, "orders", rule)))
     live_view = core_of(harness.consumer).views.follow("orders")
-    await wait_until(lambda: live_view.rule and not live_view.rule.has_shares, "the rule arrives")
+    await wait_until(lambda: live_view.rule and live_view.rule.rollout, "the rule arrives")
 
     await harness.lose_stable(expires=expires)
 
-    assert harness.orders.pick().id == "stable"
+    picks = [harness.orders.pick().id for _ in range(100)]
+    assert picks.count("stable") == pytest.approx(share, abs=2)

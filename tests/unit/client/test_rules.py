@@ -7,14 +7,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from tests.support.routing import canary_rule
 from tests.support.scripted_node import Peer, client_and_node, connect_here, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
 from waypost._client.registry import core_of
 from waypost._client.service_cache import ServiceCache
 from waypost._protocol import wire
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.routing import RoutingRule
 
 RULE = RoutingRule({"1": 95.0, "2": 5.0}, revision=3)
 
@@ -61,10 +61,7 @@ async def test_process_that_starts_during_an_outage_has_the_rule(tmp_path: Path)
 
 @pytest.mark.parametrize("fault", ["disconnect", "no quorum", "reports disabled"])
 async def test_failing_canary_is_ejected_while_its_failures_cannot_be_reported(fault: str) -> None:
-    rule = RoutingRule(
-        {"1": 50, "2": 50},
-        rollout=Rollout("2", {"1": 100}, RolloutPlan(steps=(50, 100), hold_ms=1_000)),
-    )
+    rule = canary_rule("2", 50)
     records = [
         replace(each, instance=replace(each.instance, version=each.instance.id))
         for each in (record("1"), record("2"))

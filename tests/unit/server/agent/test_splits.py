@@ -1,11 +1,14 @@
-"""Test that an agent's clients see a split."""
+"""Test that an agent's clients follow a routing rule."""
 
 import dns.asyncquery
 import dns.message
+from msgspec.structs import replace
 
 from tests.support.agents import running
 from tests.support.nodes import LocalServer
+from tests.support.routing import canary_rule, write_rule
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.routing import RoutingRule
 
 
 async def test_agent_serves_the_equivalent_weights(server: LocalServer) -> None:
@@ -13,8 +16,14 @@ async def test_agent_serves_the_equivalent_weights(server: LocalServer) -> None:
         await server.register("web", f"w{port}", port=port, version=str(port))
     async with running(server.native_address) as agent:
         host, port = split_host_port(agent.agent.addresses["dns"])
-        for shares, weights in (({"1": 75, "2": 25}, {1: 255, 2: 85}), ({"3": 100}, {3: 255})):
-            await server.features.routing.set_split("web", shares)
+        for rule, weights in (
+            (RoutingRule({"1": 75, "2": 25}), {1: 255, 2: 85}),
+            (RoutingRule({"3": 100}), {3: 255}),
+            (canary_rule("3", 25), {1: 255, 2: 255, 3: 170}),
+            (canary_rule("3", 50), {1: 255, 2: 255, 3: 255}),
+            (replace(canary_rule("2", 25), rejected=("3",)), {1: 255, 2: 85}),
+        ):
+            await write_rule(server, "web", rule)
 
             query = dns.message.make_query("web.service.consul", "SRV")
             (records,) = (await dns.asyncquery.udp(query, host, port=port, timeout=10)).answer

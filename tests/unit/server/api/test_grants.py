@@ -13,12 +13,11 @@ import msgspec
 import pytest
 
 from tests.support.nodes import LocalServer
+from tests.support.routing import canary_rule, write_rule
 from tests.unit.server.api.tokens import act_as, enforce, token_for
 from waypost._protocol.commands import OpenLockSession, PutKey
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, sha256_of
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.consul.routes import ROUTES
 from waypost._server.api.eureka.app import EurekaApi
@@ -115,7 +114,8 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "GET /api/v1/rollouts/{service}": [Attempt("see", ROLLOUT)],
     "PUT /api/v1/rollouts/{service}": [Attempt("change", ROLLOUT, {"version": "2"})],
     "POST /api/v1/rollouts/{service}": [
-        Attempt("change", ROLLOUT, {"action": action}) for action in ("pause", "resume", "abort")
+        Attempt("change", ROLLOUT, {"action": action})
+        for action in ("pause", "resume", "abort", "promote")
     ],
     "GET /api/v1/history": [
         Attempt("list", "/api/v1/history"),
@@ -345,8 +345,8 @@ class Target:
             for instance_id in list(registry.unfiltered.catalog.service(other) or ()):
                 await registry.deregister(other, instance_id)
         await features.checks.put_node(NodeEntry("machine", "127.1.0.1"))
-        ended = Rollout("2", {"": 100}, RolloutPlan(steps=(1,), hold_ms=0), state="aborted")
-        await features.routing.write("orders", RoutingRule({"": 100}, rollout=ended))
+        await write_rule(self.server, "orders", canary_rule("2", state="aborted"))
+        await features.routing.set_split("orders", {"": 100})
         act_as(self.server, "orders")
         url = f"http://{self.server.http_address}/healthz?{SECRET}"
         checks = (

@@ -10,11 +10,10 @@ from envoy.service.discovery.v3 import discovery_pb2
 import waypost
 from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
+from tests.support.routing import canary_rule, lasting_rollout, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.xds.grpc_client import ports as xds_ports
-from waypost._protocol.commands import Apply, Attach, Deregister, Register, SetRouting, Suspect
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.commands import Attach, Deregister, Register, Suspect
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.consul.catalog_view import is_passing
 from waypost._server.api.xds.endpoints import (
@@ -31,11 +30,11 @@ from waypost.model import PLAIN_QUERY, Instance
 
 IDS = ("stable", "stable?", "canary", "unlisted", "unlisted?", "bad", "bad?")
 """An instance's id is its version, with a question mark if it is suspect. Its port is its index."""
-SHARES = {"stable": 95.0, "canary": 5.0, "bad": 0.0}
+SPLIT = RoutingRule({"stable": 95.0, "canary": 5.0, "bad": 0.0})
+CANARY = RoutingRule(rollout=lasting_rollout("canary"), rejected=("bad",))
 
 
-async def deploy(server: LocalServer, ids: str) -> None:
-    await server.features.routing.set_split("web", SHARES)
+async def deploy(server: LocalServer, ids: str, rule: RoutingRule = SPLIT) -> None:
     (attachment,) = (await server.registry.write([Attach("s", "far", 60_000, 60_000)])).outcomes
     assert isinstance(attachment, int)
     for each in ids.split():
@@ -43,6 +42,7 @@ async def deploy(server: LocalServer, ids: str) -> None:
         instance = Instance("web", f"i{port}", "127.0.0.1", port, version=version)
         await server.registry.write([Register(instance, "s" if "?" in each else "")])
     await server.registry.write([Suspect("s", attachment)])
+    await write_rule(server, "web", rule)
 
 
 async def consul(server: LocalServer) -> dict[int, float]:
@@ -74,20 +74,21 @@ async def xds(server: LocalServer) -> dict[int, float]:
 
 
 @pytest.mark.parametrize(
-    ("ids", "expected"),
+    ("rule", "ids", "expected"),
     [
-        ("stable? canary unlisted bad", {"stable?": 0.95, "canary": 0.05}),
-        ("stable stable? canary", {"stable": 0.95, "canary": 0.05}),
-        ("stable? unlisted bad", {"stable?": 1}),
-        ("unlisted unlisted? bad", {"unlisted": 1}),
-        ("unlisted? bad", {"unlisted?": 1}),
-        ("bad?", {"bad?": 1}),
+        (SPLIT, "stable? canary unlisted bad", {"stable?": 0.95, "canary": 0.05}),
+        (SPLIT, "stable stable? canary", {"stable": 0.95, "canary": 0.05}),
+        (SPLIT, "stable? unlisted bad", {"stable?": 1}),
+        (SPLIT, "unlisted unlisted? bad", {"unlisted": 1}),
+        (SPLIT, "unlisted? bad", {"unlisted?": 1}),
+        (SPLIT, "bad?", {"bad?": 1}),
+        (CANARY, "stable? canary bad", {"stable?": 0.95, "canary": 0.05}),
     ],
 )
 async def test_weights_follow_the_order(
-    server: LocalServer, ids: str, expected: dict[str, float]
+    server: LocalServer, rule: RoutingRule, ids: str, expected: dict[str, float]
 ) -> None:
-    await deploy(server, ids)
+    await deploy(server, ids, rule)
 
     apis: list[Callable[[LocalServer], Awaitable[dict[int, float]]]] = [
         consul,
@@ -103,19 +104,21 @@ async def test_weights_follow_the_order(
 
 
 @pytest.mark.parametrize(
-    ("ids", "expected"),
+    ("rule", "ids", "expected"),
     [
-        ("stable canary unlisted bad", "stable canary"),
-        ("stable? unlisted bad", "stable?"),
-        ("unlisted bad", "unlisted"),
-        ("unlisted? bad", "unlisted?"),
-        ("bad", "bad"),
+        (SPLIT, "stable canary unlisted bad", "stable canary"),
+        (SPLIT, "stable? unlisted bad", "stable?"),
+        (SPLIT, "unlisted bad", "unlisted"),
+        (SPLIT, "unlisted? bad", "unlisted?"),
+        (CANARY, "stable canary bad", "stable canary"),
+        (rejecting_rule("bad"), "stable? bad", "stable?"),
+        (rejecting_rule("bad"), "bad", "bad"),
     ],
 )
 async def test_spares_look_unusable_to_clients_that_ignore_weights(
-    server: LocalServer, ids: str, expected: str
+    server: LocalServer, rule: RoutingRule, ids: str, expected: str
 ) -> None:
-    await deploy(server, ids)
+    await deploy(server, ids, rule)
     catalog = server.node.catalog
 
     async def get(path: str) -> Any:
@@ -145,7 +148,7 @@ async def test_spares_look_unusable_to_clients_that_ignore_weights(
 
 
 @pytest.mark.parametrize("server_options", [{"dns_port": 0, "xds_port": 0}])
-async def test_new_version_of_an_automatic_service_gets_no_calls(server: LocalServer) -> None:
+async def test_rejected_version_gets_calls_only_when_it_is_alone(server: LocalServer) -> None:
     def up(port: int, version: str) -> Register:
         return Register(Instance("web", f"i{port}", "127.0.0.1", port, version=version))
 
@@ -164,9 +167,8 @@ async def test_new_version_of_an_automatic_service_gets_no_calls(server: LocalSe
             "xDS": xds_ports(response),
         }
 
-    # The rollout cannot take its first step, which needs five instances.
-    declared = DeclaredService(automatic=True, rollout=RolloutPlan(steps=(50, 100), instances=10))
-    await server.registry.write([Apply("git", {"web": declared}), up(1, "old")])
+    await server.registry.write([up(1, "old")])
+    await write_rule(server, "web", rejecting_rule("new"))
     request = discovery_pb2.DiscoveryRequest(type_url=EDS, resource_names=["web"])
     async with (
         waypost.connect(server.native_address, cache_dir=None) as registry,
@@ -213,34 +215,25 @@ async def test_lists_without_weights_keep_only_the_suspects_in_use(server: Local
     assert [each["port"] for each in (await server.request(path)).json()["instances"]] == [3]
 
 
-async def test_rollout_waits_while_the_old_version_is_suspect(server: LocalServer) -> None:
-    await deploy(server, "stable? canary")
-    path = "/api/v1/rollouts/web"
-    await server.request(path, method="PUT", json={"version": "canary"})
-
-    async def is_waiting() -> bool:
-        return "only suspect" in (await server.request(path)).json()["waiting"]
-
-    await wait_until(is_waiting, "the rollout waits")
-
-
-@pytest.mark.parametrize(
-    ("shares", "expected"),
-    [({"bad": 0.0}, {1: 0.25, 2: 0.25, 3: 0.5}), ({}, {1: 0.2, 2: 0.2, 3: 0.4, 4: 0.2})],
-)
-async def test_unlisted_versions_keep_their_weights_if_no_version_has_a_share(
-    server: LocalServer, shares: dict[str, float], expected: dict[int, float]
-) -> None:
-    for port, (version, weight) in enumerate((("a", 1), ("a", 1), ("b", 2), ("bad", 1)), 1):
+async def test_every_api_follows_a_rollout(server: LocalServer) -> None:
+    for port, (version, weight) in enumerate((("a", 1), ("a", 1), ("b", 2), ("new", 1)), 1):
         await server.register("web", f"i{port}", port=port, version=version, weight=weight)
-    await server.registry.write([SetRouting("web", RoutingRule(shares))])
 
-    for api in (consul, consul_catalog, nacos, xds, traefik):
-        weights = await api(server)
-        fractions = {port: each / sum(weights.values()) for port, each in weights.items() if each}
-        assert fractions == pytest.approx(expected, abs=0.005), api.__name__
-    response = await server.request("/eureka/apps/WEB", headers={"accept": "application/json"})
-    instances = response.json()["application"]["instance"]
-    assert [each["port"]["$"] for each in instances if each["status"] == "UP"] == list(expected)
-    listed = (await server.request("/api/v1/services/web")).json()["instances"]
-    assert [each["port"] for each in listed] == list(expected)
+    # Only the rule changes, so the cache of each API must notice it.
+    for rule, expected in (
+        (canary_rule("new", 10), {1: 0.3, 2: 0.3, 3: 0.3, 4: 0.1}),
+        (canary_rule("new", 50), {1: 0.25, 2: 0.25, 3: 0.25, 4: 0.25}),
+        (rejecting_rule("new"), {1: 0.25, 2: 0.25, 3: 0.5}),
+        (canary_rule("new", state="completed"), {1: 0.2, 2: 0.2, 3: 0.4, 4: 0.2}),
+    ):
+        await write_rule(server, "web", rule)
+
+        for api in (consul, consul_catalog, nacos, xds, traefik):
+            weights = await api(server)
+            fractions = {port: n / sum(weights.values()) for port, n in weights.items() if n}
+            assert fractions == pytest.approx(expected, abs=0.005), api.__name__
+        response = await server.request("/eureka/apps/WEB", headers={"accept": "application/json"})
+        instances = response.json()["application"]["instance"]
+        assert [each["port"]["$"] for each in instances if each["status"] == "UP"] == list(expected)
+        listed = (await server.request("/api/v1/services/web")).json()["instances"]
+        assert [each["port"] for each in listed] == list(expected)

@@ -29,11 +29,24 @@ async def registry(
 
 
 async def test_wait_returns_a_rollback(registry: waypost.Registry) -> None:
-    await registry.start_rollout("a", "2", stall_timeout=1)
+    await registry.register("a", host="127.1.0.2", port=9, version="2", ttl=0)
+    await registry.start_rollout("a", "2", steps=[50], hold=0, require_evidence=True)
 
     ended = await registry.wait_for_rollout("a")
 
-    assert (ended.state, "no healthy instance for 1s" in ended.why) == ("rolled_back", True)
+    assert (ended.state, "requires evidence" in ended.why) == ("rolled_back", True)
+
+
+@pytest.mark.parametrize(("given", "version"), [("", "2"), ("3", "3")])
+async def test_promote_accepts_a_version(
+    registry: waypost.Registry, given: str, version: str
+) -> None:
+    await registry.start_rollout("a", "2")
+    await registry.abort_rollout("a")
+
+    status = await registry.promote_rollout("a", given)
+
+    assert (status.version, status.state, status.label) == (version, "completed", "promoted")
 
 
 async def test_wait_does_not_return_the_result_of_a_later_rollout(
@@ -63,9 +76,9 @@ async def test_closing_the_client_ends_a_wait(registry: waypost.Registry) -> Non
         ("hold", "2m"),
         ("hold", float("inf")),
         ("warm_up", -1),
-        ("deadline", 0),
+        ("deadline", -1),
         ("steps", "1,100"),
-        ("instances", 1.5),
+        ("require_evidence", "yes"),
         ("witnesses", "ann"),
         ("on_failure", "stop"),
     ],
@@ -83,7 +96,7 @@ async def test_long_list_omits_the_ended_rollouts_first(
     for service in "ab":
         await registry.start_rollout(service, "2")
     await registry.abort_rollout("a")
-    monkeypatch.setattr(routing, "LISTED_BYTES_MAX", 1_200)
+    monkeypatch.setattr(routing, "LISTED_BYTES_MAX", 900)
 
     listed = await registry.rollouts()
 

@@ -1,20 +1,19 @@
 """Tests for splits over HTTP and the native protocol, with their grants and their history."""
 
 import asyncio
-from typing import Any
 
 import pytest
 
 from tests.support.native_peer import Peer, refusal
 from tests.support.nodes import LocalServer
-from tests.support.routing import lasting_rollout
+from tests.support.routing import canary_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import enforce, token_for
 from waypost._protocol import wire
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import Grants
 from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.routing import RoutingRule
 from waypost._server.features.traffic import routing
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost.errors import Invalid
@@ -26,10 +25,6 @@ GRANTS = {
     "provider": Grants(register=("orders",)),
     "ops": Grants(operate=("orders",)),
 }
-
-
-def rolling(**progress: Any) -> RoutingRule:
-    return RoutingRule(SHARES, rollout=lasting_rollout("2", "1", **progress))
 
 
 def bearer(name: str) -> dict[str, str]:
@@ -46,7 +41,13 @@ async def test_split_is_set_read_listed_and_removed(server: LocalServer) -> None
     body = {"shares": SHARES}
     done = (await server.request(SPLIT, method="PUT", json=body)).json()
 
-    split = {"service": "orders", **body, "rollout": None, "revision": done["revision"]}
+    split = {
+        "service": "orders",
+        **body,
+        "rollout": None,
+        "rejected": [],
+        "revision": done["revision"],
+    }
     assert (await server.request(SPLIT)).json() == split
     assert (await server.request("/api/v1/splits")).json() == {"splits": [split], "has_more": False}
     await server.request(SPLIT, method="DELETE")
@@ -75,14 +76,12 @@ async def test_long_list_is_marked_as_incomplete(
         RoutingRule({"1\n": 100}),
         RoutingRule({str(n): 2.5 for n in range(40)}),
         RoutingRule({"1": "100"}),  # type: ignore[dict-item]
-        rolling(step=2),
-        rolling(why="x" * 513),
-        rolling(since_ms=2**63),
-        rolling(overruled=("ann",) * 33),
-        RoutingRule(SHARES, rollout=Rollout("2", {"1": 50})),
-        RoutingRule(
-            SHARES, rollout=Rollout("2", {"1": 100}, RolloutPlan(steps=(float("nan"),), hold_ms=0))
-        ),
+        canary_rule("2", step=3),
+        canary_rule("2", why="x" * 513),
+        canary_rule("2", since_ms=2**63),
+        canary_rule("2", plan=RolloutPlan(witnesses=("ann",) * 33)),
+        canary_rule("2", plan=RolloutPlan(steps=(float("nan"),))),
+        canary_rule("2\n"),
     ],
 )
 def test_malformed_rule_is_invalid(rule: RoutingRule) -> None:
@@ -103,16 +102,15 @@ async def test_history_attributes_splits_to_operator_and_node(
     body = {"shares": {"1": 100}}
     await server.request(SPLIT, 403, method="PUT", json=body, headers=bearer("provider"))
     await server.request(SPLIT, method="PUT", json=body, headers=bearer("ops"))
-    await server.features.routing.write("orders", rolling(state="rolled_back", why="20% errors"))
+    await write_rule(server, "orders", canary_rule("2", state="rolled_back", why="20% errors"))
 
-    # The node may add a later change, because it looks after the rollout in the background.
     history = await server.request("/api/v1/history", headers=bearer("ops"))
-    *_, node, ops = history.json()["splits"]
+    node, ops = history.json()["splits"]
     hidden = (await server.request("/api/v1/history", headers=bearer("provider"))).json()["splits"]
 
     assert (ops["by"], ops["protocol"], ops["split"]["shares"]) == ("ops", "http", {"1": 100})
     assert (node["by"], node["protocol"]) == ("", "")
-    assert node["why"] == "rollout of 2, rolled back at step 1 of 2: 20% errors"
+    assert node["why"] == "version 2: rolled back. 20% errors"
     assert {(each["by"], each["address"]) for each in hidden} == {("", "")}
 
 
@@ -120,9 +118,9 @@ async def test_history_attributes_splits_to_operator_and_node(
 async def test_history_pages_contain_every_change_once(server: LocalServer, limit: int) -> None:
     kinds = "ssiisisssiiis"
     for number, kind in enumerate(kinds):
-        await server.features.routing.set_split("other", SHARES)
+        await server.features.routing.set_split("other", {str(number): 100})
         if kind == "s":
-            await server.features.routing.set_split("orders", SHARES)
+            await server.features.routing.set_split("orders", {str(number): 100})
         else:
             await server.register("orders", f"o-{number}")
 
@@ -165,10 +163,14 @@ async def test_rules_are_sent_only_to_watchers_that_opt_in(server: LocalServer) 
 
 
 async def test_client_cannot_write_or_displace_a_rollout(server: LocalServer) -> None:
-    revision = await server.features.routing.write("orders", rolling(state="paused"))
+    revision = await write_rule(server, "orders", canary_rule("2", state="paused"))
     peer = await connect(server)
 
-    for command in SetRouting("pay", rolling()), SetRouting("orders", None, revision):
+    for command in (
+        SetRouting("pay", canary_rule("2")),
+        SetRouting("pay", RoutingRule(SHARES, rejected=("1",))),
+        SetRouting("orders", None, revision),
+    ):
         assert (await peer.fault(peer.request(wire.WRITE, [command]))).field == "rule"
     assert "abort" in refusal(await peer.write(SetRouting("Orders", None))).message
     await server.request(SPLIT, 409, method="PUT", json={"shares": SHARES})
@@ -206,8 +208,8 @@ async def test_overview_keeps_a_name_that_resembles_a_field(
     assert list((await server.request("/api/v1/overview")).json()["splits"]) == [service]
 
 
-async def test_only_operators_see_the_disputing_consumer(server: LocalServer) -> None:
-    await server.features.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
+async def test_only_operators_see_the_deciding_consumer(server: LocalServer) -> None:
+    await write_rule(server, "orders", canary_rule("2", state="paused", decided_by=("mallory",)))
     await enforce(server, GRANTS)
 
     async def shows(name: str, path: str) -> bool:
@@ -217,13 +219,3 @@ async def test_only_operators_see_the_disputing_consumer(server: LocalServer) ->
     assert await shows("ops", ROLLOUT)
     for path in ROLLOUT, SPLIT, "/api/v1/history?service=orders":
         assert not await shows("provider", path)
-
-
-async def test_resuming_a_disputed_rollout_overrules_the_consumer(server: LocalServer) -> None:
-    await server.features.routing.write("orders", rolling(state="paused", disputed_by="mallory"))
-
-    await server.request(ROLLOUT, method="POST", json={"action": "resume"})
-
-    rollout = server.node.catalog.routing_rules["orders"].rollout
-    assert rollout is not None
-    assert (rollout.state, rollout.overruled, rollout.disputed_by) == ("running", ("mallory",), "")

@@ -27,7 +27,7 @@ from waypost._client.registry import core_of
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import Overview, ServiceTraffic
 from waypost._protocol.identities import Grants
-from waypost._protocol.routing import RoutingRule, split_of
+from waypost._protocol.rollouts import VersionShare
 from waypost._protocol.tally import Tally
 from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 from waypost._server.features.traffic.store import SLOT_S
@@ -220,13 +220,10 @@ async def test_top_warns_of_calls_to_a_version_without_a_share() -> None:
         await harness.close_slots()
         seen = msgspec.convert(await harness.get("traffic/orders"), ServiceTraffic)
 
-    for shares, is_stray in (
-        ({"1": 100.0}, False),
-        ({"1": 0.0, "2": 100.0}, True),
-        ({"1": 0.0}, True),
-        ({"2": 0.0}, False),
-    ):
-        screen = top._traffic_screen("orders", seen, split_of("orders", RoutingRule(shares)))
+    for version, share, is_stray in ("1", 100, False), ("1", 0, True), ("2", 0, False):
+        screen = top._traffic_screen(
+            "orders", seen, [VersionShare(version, "rejected", 1, share, "")]
+        )
         assert ("no share, but receive calls: 1." in text_of(screen)) == is_stray
 
 

@@ -5,7 +5,7 @@ from hypothesis import HealthCheck, given, settings
 from msgspec.structs import replace
 
 from tests.support.configurations import CONFIGURATIONS
-from tests.support.routing import lasting_rollout
+from tests.support.routing import canary_rule
 from tests.unit.server.catalog.feed import Feed, instance
 from waypost._protocol.commands import (
     ActFor,
@@ -19,7 +19,6 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.identities import DNS, Grants, Quota, sha256_of
-from waypost._protocol.routing import RoutingRule
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.catalog import declarations
 from waypost._server.catalog.snapshot_format import dump, load
@@ -67,9 +66,7 @@ def test_trust_rules_are_checked_against_their_new_values() -> None:
 def test_rollout_and_instances_outlive_changes_to_the_declaration() -> None:
     feed = Feed()
     feed.one(Register(instance()))
-    feed.one(
-        SetRouting("orders", RoutingRule({"1": 95, "2": 5}, rollout=lasting_rollout("2", "1")))
-    )
+    feed.one(SetRouting("orders", canary_rule("2"), 0))
     rule = feed.catalog.routing("orders")
 
     for command in declaring("orders"), declaring():

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.routing import canary_rule
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
 from waypost._protocol.commands import (
     ActFor,
@@ -20,8 +21,7 @@ from waypost._protocol.commands import (
     SetRouting,
 )
 from waypost._protocol.identities import OPERATOR, Grants, Quota
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
+from waypost._protocol.routing import RolloutState, RoutingRule
 from waypost._server.catalog import routing
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
@@ -33,10 +33,7 @@ ADMIN = ActFor(OPERATOR, 0)
 
 
 def rolling(state: RolloutState = "running", why: str = "") -> RoutingRule:
-    rollout = Rollout(
-        "2", {"1": 100.0}, RolloutPlan(steps=(5.0, 100.0), hold_ms=1_000), state=state, why=why
-    )
-    return RoutingRule(SPLIT.shares, rollout=rollout)
+    return canary_rule("2", state=state, why=why)
 
 
 def secured(quota_bytes: int) -> tuple[Feed, ActFor]:
@@ -53,11 +50,11 @@ def test_rule_precedes_and_outlives_instances() -> None:
     assert (list(feed.last.changed), feed.catalog.service_names()) == (["orders"], [])
 
     feed.one(Register(instance()))
-    feed.one(SetRouting("orders", rolling()))
+    feed.one(SetRouting("orders", rolling(), 1))
     assert feed.catalog.service_revision("orders") == 3
     feed.one(Deregister("orders", "i-1"))
 
-    assert feed.catalog.routing("orders") == RoutingRule(SPLIT.shares, rolling().rollout, 3)
+    assert feed.catalog.routing("orders") == RoutingRule({}, rolling().rollout, 3)
     check_invariants(feed.catalog)
 
 
@@ -75,7 +72,7 @@ def test_conditional_write_needs_the_current_revision() -> None:
 @pytest.mark.parametrize("state", ["running", "paused"])
 def test_split_cannot_displace_an_active_rollout(state: RolloutState) -> None:
     feed = Feed()
-    feed.one(SetRouting("orders", rolling(state)))
+    feed.one(SetRouting("orders", rolling(state), 0))
     assert "waypost rollout abort orders" in feed.refused(SetRouting("orders", SPLIT)).message
     feed.refused(SetRouting("orders", None))
 
@@ -90,14 +87,15 @@ def test_open_registry_limits_the_number_of_rules(monkeypatch: pytest.MonkeyPatc
     feed.one(SetRouting("a", SPLIT))
 
     feed.refused(SetRouting("b", SPLIT))
-    feed.one(SetRouting("a", rolling()))
+    feed.one(SetRouting("a", rolling(), 1))
 
 
 def test_quota_limits_rules_but_not_ending_a_rollout() -> None:
     feed, ops = secured(quota_bytes=1_000)
 
     def write(service: str, rule: RoutingRule | None) -> Outcome:
-        return feed.apply(ops, SetRouting(service, rule))[0]
+        before = feed.catalog.routing(service) or RoutingRule()
+        return feed.apply(ops, SetRouting(service, rule, before.revision))[0]
 
     assert write("a", rolling()) == 1
     assert isinstance(write("b", SPLIT), Refused)
@@ -125,7 +123,7 @@ def test_snapshot_keeps_the_rules_and_their_bounded_history(
     monkeypatch.setattr(routing_table, "HISTORY_BYTES_MAX", 2_000)
     feed = Feed()
     for number in range(100):
-        feed.one(SetRouting(f"s{number}", rolling()))
+        feed.one(SetRouting(f"s{number}", rolling(), 0))
     chunks, expected = dump(feed.catalog), b"".join(dump(feed.catalog))
     feed.one(SetRouting("later", SPLIT))
 
@@ -143,7 +141,11 @@ def test_audit_log_records_operators_and_the_node(tmp_path: Path) -> None:
     with contextlib.closing(AuditTrail(str(tmp_path), lambda: 0)) as trail:
         for write in (
             (ops, SetRouting("orders", SPLIT)),
-            (SetRouting("orders", rolling("rolled_back", "20% errors")),),
+            (
+                SetRouting(
+                    "orders", rolling("rolled_back", "20% errors"), feed.catalog.revision + 1
+                ),
+            ),
             (ops, SetRouting("orders", None)),
         ):
             feed.apply(*write)
@@ -155,6 +157,6 @@ def test_audit_log_records_operators_and_the_node(tmp_path: Path) -> None:
     step = {"rollout": "2", "state": "rolled_back", "step": 0, "why": "20% errors"}
     assert [(line["by"], *line["did"]) for line in lines] == [
         ("ops", split),
-        ("", split | step),
+        ("", what | {"shares": {}} | step),
         ("ops", what | {"removed": True}),
     ]

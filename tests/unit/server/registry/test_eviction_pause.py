@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.support.routing import canary_rule, rejecting_rule
 from waypost._protocol.commands import (
     Attach,
     Command,
@@ -460,22 +461,27 @@ def test_silent_providers_are_kept_if_a_firewall_has_rejected_every_test() -> No
     assert cluster.usable("orders") == 3
 
 
-def with_versions(shares: dict[str, float], **counts: int) -> tuple[Cluster, list[Provider]]:
-    """Return a cluster with a split, and the providers in the order of ``counts``."""
+def with_versions(rule: RoutingRule, **counts: int) -> tuple[Cluster, list[Provider]]:
+    """Return a cluster with a rule, and the providers in the order of ``counts``."""
     cluster, providers = Cluster(), list[Provider]()
-    cluster.write(SetRouting("orders", RoutingRule(shares)))
+    cluster.write(SetRouting("orders", rule, 0))
     for version, count in counts.items():
         providers += cluster.provide("orders", count, version=version)
     return cluster, providers
 
 
 @pytest.mark.parametrize(
-    "shares", [{"old": 95, "new": 5}, {"old": 100, "new": 0}, {"old": 100}, {"new": 0}]
+    "rule",
+    [
+        RoutingRule({"old": 95, "new": 5}),
+        RoutingRule({"old": 100, "new": 0}),
+        RoutingRule({"old": 100}),
+        canary_rule("new"),
+        rejecting_rule("new"),
+    ],
 )
-def test_last_instance_of_a_larger_share_is_kept_for_a_limited_time(
-    shares: dict[str, float],
-) -> None:
-    cluster, providers = with_versions(shares, old=1, new=1)
+def test_last_instance_of_a_larger_share_is_kept_for_a_limited_time(rule: RoutingRule) -> None:
+    cluster, providers = with_versions(rule, old=1, new=1)
     silence(providers[:1])
 
     cluster.run(PAUSE_S)
@@ -486,8 +492,9 @@ def test_last_instance_of_a_larger_share_is_kept_for_a_limited_time(
 
 
 @pytest.mark.parametrize("silent", [0, 2], ids=["one of two", "canary"])
-def test_replaceable_instance_is_evicted_on_time(silent: int) -> None:
-    cluster, providers = with_versions({"old": 95, "new": 5}, old=2, new=1, unlisted=1)
+@pytest.mark.parametrize("rule", [RoutingRule({"old": 95, "new": 5}), canary_rule("new")])
+def test_replaceable_instance_is_evicted_on_time(silent: int, rule: RoutingRule) -> None:
+    cluster, providers = with_versions(rule, old=2, new=1, unlisted=1)
     silence([providers[silent]])
 
     cluster.run(10)
@@ -496,7 +503,7 @@ def test_replaceable_instance_is_evicted_on_time(silent: int) -> None:
 
 
 def test_last_instance_is_evicted_once_it_has_a_replacement() -> None:
-    cluster, providers = with_versions({"old": 95, "new": 5}, old=1, new=1)
+    cluster, providers = with_versions(RoutingRule({"old": 95, "new": 5}), old=1, new=1)
     silence(providers[:1])
     cluster.run(20)
 
@@ -506,8 +513,8 @@ def test_last_instance_is_evicted_once_it_has_a_replacement() -> None:
     assert (cluster.registered("orders"), cluster.paused) == (2, {0})
 
 
-def test_unlisted_versions_replace_each_other_if_no_version_has_a_share() -> None:
-    cluster, providers = with_versions({"new": 0}, old=1, older=1, new=1)
+def test_accepted_versions_replace_each_other() -> None:
+    cluster, providers = with_versions(rejecting_rule("new"), old=1, older=1, new=1)
     silence(providers[:1])
 
     cluster.run(10)
@@ -515,9 +522,11 @@ def test_unlisted_versions_replace_each_other_if_no_version_has_a_share() -> Non
     assert cluster.registered("orders") == 2
 
 
-@pytest.mark.parametrize("shares", [{"old": 50, "new": 50}, {"new": 0}])
-def test_silent_share_counts_per_version(shares: dict[str, float]) -> None:
-    cluster, providers = with_versions(shares, old=3, new=9)
+@pytest.mark.parametrize(
+    "rule", [RoutingRule({"old": 50, "new": 50}), canary_rule("new"), rejecting_rule("new")]
+)
+def test_silent_share_counts_per_version(rule: RoutingRule) -> None:
+    cluster, providers = with_versions(rule, old=3, new=9)
     silence(providers[:3])
 
     cluster.run(30)
@@ -529,7 +538,7 @@ def test_silent_share_counts_per_version(shares: dict[str, float]) -> None:
 def test_last_instance_outlives_its_connection_unless_its_port_is_closed(
     port: PortState, registered: int
 ) -> None:
-    cluster, providers = with_versions({"old": 95, "new": 5}, old=1, new=1)
+    cluster, providers = with_versions(RoutingRule({"old": 95, "new": 5}), old=1, new=1)
     cluster.test_ports(port)
     providers[0].close()
 
@@ -541,7 +550,7 @@ def test_last_instance_outlives_its_connection_unless_its_port_is_closed(
 def test_service_is_scanned_once_per_tick_while_connections_break(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster, _ = with_versions({"old": 95, "new": 5})
+    cluster, _ = with_versions(RoutingRule({"old": 95, "new": 5}))
     cluster.test_ports("unknown")
     providers = cluster.provide("orders", 60, on="a", version="old")
     scan = Mock(wraps=eviction_pause.silent_versions)

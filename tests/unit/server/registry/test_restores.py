@@ -11,11 +11,12 @@ import pytest
 
 import waypost
 from tests.support.nodes import LocalServer, running_server
+from tests.support.routing import canary_rule, write_rule
 from tests.support.sites import SiteNetwork, dig, ids
 from tests.support.tcp import tcp_server
 from tests.support.waiting import wait_until
 from tests.unit.server.registry.sites.test_apis import hosts
-from tests.unit.server.registry.sites.test_splits import picks, roll_out, split, watched
+from tests.unit.server.registry.sites.test_splits import picks, split, watched
 from waypost._client import live_views
 from waypost._protocol.commands import Attach, Expire, Register
 from waypost._protocol.health_checks import Check
@@ -311,14 +312,14 @@ async def test_recovery_pauses_rollouts_and_marks_instances_once(tmp_path: Path)
     config = NodeConfig(data_dir=str(tmp_path / "data"))
     async with running_server(config) as server:
         await lease(server, 1)
-        await roll_out(server, "running", old=95, new=5)
+        await write_rule(server, "orders", canary_rule("new"))
     force(plan([tmp_path / "data"]))
 
     async with running_server(config) as server:
         rule = server.node.catalog.routing("orders")
         assert rule is not None
         assert rule.rollout is not None
-        assert (rule.rollout.state, rule.shares["new"]) == ("paused", 5)
+        assert (rule.rollout.state, rule.rollout.limit) == ("paused", 5)
         assert "restored" in rule.rollout.why
         assert unconfirmed(server) == ["1"]
         await server.registry.renew("orders", "1")

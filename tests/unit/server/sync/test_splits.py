@@ -5,10 +5,9 @@ import asyncio
 import msgspec
 
 from tests.support.nodes import running_server
+from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_preference import IDS, deploy
-from waypost._protocol.commands import SetRouting
-from waypost._protocol.routing import RoutingRule
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import read_name
 from waypost._server.interop.split_meta import SPARE_KEY
@@ -70,9 +69,11 @@ async def test_waypost_backend_follows_the_order_of_preference() -> None:
             await exports("canary")
             await server.registry.deregister("web", "i3")
             await exports("unlisted")
-            await server.registry.write([SetRouting("web", RoutingRule({"unlisted": 0}))])
+            await write_rule(server, "web", rejecting_rule("unlisted"))
             await exports("bad")
-            await routing.clear("web")
+            await write_rule(server, "web", canary_rule("bad"))
+            await exports("stable?", "unlisted", "bad")
+            await write_rule(server, "web", canary_rule("bad", state="completed"))
             await exports("unlisted", "bad")
             await routing.set_split("web", {"unlisted": 100})
             await server.register("web", "copy", port=1, version="stable", meta={MARK: "other"})

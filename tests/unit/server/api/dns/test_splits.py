@@ -1,4 +1,4 @@
-"""Tests for the DNS answers of a service with a split."""
+"""Tests for the DNS answers of a service with a routing rule."""
 
 from collections import Counter
 from unittest.mock import Mock
@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.support.dns_fakes import DnsApi, instance
+from tests.support.routing import canary_rule, rejecting_rule
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns import zone
 from waypost._server.catalog.rows import unpack
@@ -14,9 +15,13 @@ NAME = "web.service.waypost"
 
 
 def with_split(shares: dict[str, float], *counts: int) -> DnsApi:
+    return with_rule(RoutingRule(shares), *counts)
+
+
+def with_rule(rule: RoutingRule, *counts: int) -> DnsApi:
     """Serve ``counts[n]`` instances of version n + 1, at 10.VERSION.x.y and the port VERSION."""
     api = DnsApi()
-    api.catalog.rules["web"] = RoutingRule(shares)
+    api.catalog.rules["web"] = rule
     for version, count in enumerate(counts, 1):
         for n in range(count):
             host, tags = f"10.{version}.{n >> 8}.{n & 255}", (f"v{version}",)
@@ -97,14 +102,24 @@ def test_suspect_version_keeps_its_place(shares: dict[str, float], ports: list[i
     assert sorted(int(str(each.rdata).split(".")[1]) for each in api.query(NAME).rr) == ports
 
 
-@pytest.mark.parametrize(("shares", "ports"), [({"3": 0}, [1, 1, 2]), ({}, [1, 1, 2, 3])])
-def test_unlisted_instances_are_equal_if_no_version_has_a_share(
-    shares: dict[str, float], ports: list[int]
-) -> None:
-    api = with_split(shares, 2, 1, 1)
+@pytest.mark.parametrize(
+    ("rule", "ports"), [(rejecting_rule("3"), [1, 1, 2]), (RoutingRule(), [1, 1, 2, 3])]
+)
+def test_instances_of_accepted_versions_are_equal(rule: RoutingRule, ports: list[int]) -> None:
+    api = with_rule(rule, 2, 1, 1)
 
     records = [record.rdata for record in api.query(NAME, "SRV").rr]
 
     assert sorted(each.port for each in records) == ports
     assert len({each.weight for each in records}) == 1
     assert sorted(int(str(each.rdata).split(".")[1]) for each in api.query(NAME).rr) == ports
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "share"), [(1, 3, 25), (9, 1, 10), (300, 300, 25), (540, 60, 10)]
+)
+def test_canary_gets_a_limited_share(old: int, new: int, share: float) -> None:
+    reply = with_rule(canary_rule("2", 25), old, new).query(NAME, "SRV", over_tcp=True)
+
+    canary = sum(each.rdata.weight for each in reply.rr if each.rdata.port == 2)
+    assert 100 * canary / sum(each.rdata.weight for each in reply.rr) == pytest.approx(share, abs=1)

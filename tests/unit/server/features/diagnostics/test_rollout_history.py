@@ -1,7 +1,6 @@
 """Tests for the changes of a rollout in the history, the audit log and watches."""
 
 import json
-from collections import Counter
 from pathlib import Path
 
 import msgspec
@@ -11,6 +10,7 @@ from msgspec.structs import replace
 from tests.support.nodes import running_server
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
 from tests.unit.server.catalog.feed import Feed
+from tests.unit.server.catalog.test_rollouts import down, up
 from waypost._cli.history import rows_of
 from waypost._client.admin import read_audit
 from waypost._protocol import wire
@@ -19,58 +19,54 @@ from waypost._protocol.diagnostics import PastChanges
 from waypost._protocol.identities import OPERATOR, Grants, Quota
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import Rollout, RoutingRule, validate_rule
+from waypost._server.catalog.rollouts import in_state
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.diagnostics.history import with_splits
-from waypost._server.features.traffic.rollouts.cleanup import Cleanup
-from waypost._server.features.traffic.rollouts.transitions import (
-    at_step,
-    in_state,
-    with_share,
-    within_capacity,
-)
 from waypost.errors import Invalid
 from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_MAX
 
 URL = "http://127.0.0.1:1/secret"
 PLAN = RolloutPlan(steps=(10, 100), witnesses=("t-named",), check_url=URL, notify_url=URL)
-ROLLOUT = Rollout("2", {"1": 100}, PLAN, old_instances=6, ends_ms=2**50, callers=("t-caller",))
+ROLLOUT = Rollout("2", plan=PLAN, callers=("t-caller",))
 
 
 def started(rollout: Rollout = ROLLOUT) -> RoutingRule:
-    return with_share(RoutingRule({}), replace(rollout, has_begun=False), 0)
+    return RoutingRule(rollout=rollout)
 
 
 async def test_history_describes_each_kind_of_change() -> None:
-    rules = [started(), at_step(started(), 1, 0, ("(providers)", "web"))]
-    failed = in_state(rules[-1], "rolled_back", "It is slow.", 0, ("web",))
-    rules.append(within_capacity(failed, 95, Counter({"1": 1, "2": 6})))
-    for usable in ({"1": 2, "2": 6}, {"1": 6, "2": 6}, {"3": 6}):
-        adjusted = Cleanup().decide(rules[-1], Counter(usable), 0)
-        assert adjusted is not None
-        rules.append(adjusted)
     feed = Feed()
-    for rule in rules:
-        feed.one(SetRouting("orders", rule))
+    feed.apply(up("1"), SetRouting("orders", started(), 0))
+    feed.one(up("2"))
+    rule = in_state(
+        feed.catalog.routing_rules["orders"], "rolled_back", "It is slow.", 0, decided_by=("web",)
+    )
+    feed.one(SetRouting("orders", rule, rule.revision))
+    for split in RoutingRule({"1": 100}), None:
+        feed.apply(ActFor(OPERATOR, 0, "http"), SetRouting("orders", split))
+    feed.apply(down("1"), up("3"))
+    feed.one(up("4"))  # A version that is simply accepted needs no entry.
 
     request = wire.Inspect("history", limit=10)
     page = await with_splits(PastChanges([]), feed.catalog.rule_history, request, bool, bool)
 
     changes = page.splits[::-1]
-    events = ["waiting", "running", "rolled_back", "returning", "returning", "cleanup"]
-    assert [each.event for each in changes] == events
-    waiting, held, failure, *later = (str(row[3]) for row in rows_of(changes, with_service=False))
-    assert "waiting for healthy instances before step 1 of 2; named witnesses: t-named" in waiting
-    assert "held at 95% before 100%; decided by: (providers), web" in held
-    assert "It is slow; warning: The old version has shrunk from 6 to 1" in failure
-    expected = ("more calls", "all calls", "other versions have taken over")
-    for text, part in zip(later, expected, strict=True):
-        assert (part in text, "slow" in text, "web" in text) == (True, False, False)
+    assert [each.event for each in changes] == ["waiting", "running", "rolled_back", *["split"] * 3]
+    named = "; named witnesses: t-named"
+    assert [str(row[3]) for row in rows_of(changes, with_service=False)] == [
+        f"version 2: waiting for its first instance{named}",
+        f"version 2: running at step 1 of 2 with at most 10% of the calls{named}",
+        f"version 2: rolled back. It is slow; decided by: web{named}",
+        "1=100",
+        "removed",
+        "the rejected versions that ran have become the baseline of a new one",
+    ]
 
 
 async def test_only_operators_see_witnesses_and_nobody_sees_urls(tmp_path: Path) -> None:
-    rule = at_step(started(replace(ROLLOUT, overruled=("t-overruled",))), 0, 0)
-    rule = in_state(rule, "paused", "Disputed.", 0, ("t-witness",), "t-accuser")
-    names = ("t-witness", "t-accuser", "t-overruled", "t-named")
+    rule = started(replace(ROLLOUT, limit=10))
+    rule = in_state(rule, "paused", "It is slow.", 0, decided_by=("t-witness",))
+    names = ("t-witness", "t-named")
     async with running_server(NodeConfig(data_dir=str(tmp_path))) as server:
         tokens = [
             (await allow(server, "ops", operate=("orders",)), True),
@@ -79,12 +75,12 @@ async def test_only_operators_see_witnesses_and_nobody_sees_urls(tmp_path: Path)
             (await allow(server, "orders"), False),
         ]
         await administer(server, "secure")
-        await server.registry.write_as_node([SetRouting("orders", rule)])
+        await server.registry.write_as_node([SetRouting("orders", rule, 0)])
 
         for token, sees_names in tokens:
             for path in ("history", "history?service=orders", "releases/orders"):
                 text = (await server.request(f"/api/v1/{path}", headers=bearer(token))).text
-                assert ("Disputed." in text, "secret" in text) == (True, False)
+                assert ("It is slow." in text, "secret" in text) == (True, False)
                 assert [name in text for name in names] == [sees_names] * len(names)
             async with connected(server, token) as peer:
                 peer.request(wire.WATCH, wire.Watch("orders", rule=True))
@@ -92,14 +88,14 @@ async def test_only_operators_see_witnesses_and_nobody_sees_urls(tmp_path: Path)
             assert kind == wire.RULE
             sent = wire.decode_rule(body)
             assert sent is not None
-            assert sent.rollout == Rollout("2", {"1": 100}, state="paused")
+            assert sent.rollout == Rollout("2", 10, state="paused")
             assert len(body) < 150
         chunks = read_audit(connection_string_for(server), 60_000, wire.AUDIT)
         audit = b"".join([chunk async for chunk in chunks])
 
     assert b"secret" not in audit
     did = next(d for line in audit.splitlines() for d in json.loads(line)["did"] if "rollout" in d)
-    roles = ("decided_by", "disputed_by", "overruled", "named_witnesses")
+    roles = ("decided_by", "named_witnesses")
     assert [did[role] for role in roles] == [[name] for name in names]
 
 
@@ -110,13 +106,14 @@ def test_history_outlasts_16_of_the_largest_rules() -> None:
     shares, tenants = dict.fromkeys(longest(0), 100 / RULE_ITEMS_MAX), ("t" * 64,) * RULE_ITEMS_MAX
     url = f"{URL}{chr(0x20000) * STRING_CHARS_MAX}"[:STRING_CHARS_MAX]
     plan = replace(PLAN, witnesses=longest(100), check_url=url, notify_url=url)
-    rollout = replace(ROLLOUT, baseline=shares, plan=plan, callers=tenants, decided_by=tenants)
+    rollout = replace(ROLLOUT, plan=plan, callers=tenants, decided_by=tenants)
+    rule = RoutingRule(shares, rollout, rejected=longest(200)[:10], accepted=longest(300)[:10])
     feed = Feed()
 
-    for _ in range(16):
-        feed.one(SetRouting("hostile", validate_rule(RoutingRule(shares, rollout=rollout))))
+    for n in range(16):
+        feed.one(SetRouting("hostile", validate_rule(rule.with_rollout(since_ms=n)), n))
 
-    assert feed.catalog.rule_history.floor == 0
+    assert len(feed.catalog.rule_history.changes) == 16
     assert b"secret" not in msgspec.msgpack.encode(list(feed.catalog.rule_history.changes))
 
 
@@ -129,7 +126,7 @@ def test_plan_counts_toward_the_quota() -> None:
     large = replace(ROLLOUT, plan=replace(PLAN, check_url=URL + "x" * 2_000))
 
     outcomes = [
-        feed.apply(ops, SetRouting("orders", started(each)))[0] for each in (large, ROLLOUT)
+        feed.apply(ops, SetRouting("orders", started(each), 0))[0] for each in (large, ROLLOUT)
     ]
 
     assert list(map(type, outcomes)) == [Refused, int]

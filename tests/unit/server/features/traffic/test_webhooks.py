@@ -13,10 +13,11 @@ import waypost
 from tests.support.agents import running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_ports
+from tests.support.routing import write_rule
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
-from tests.support.webhooks import SECRET, Receiver, deploy, good_calls, receiving
+from tests.support.webhooks import SECRET, Receiver, deploy, receiving
 from tests.unit.server.registry.sites.test_splits import catch_up
 from waypost._client.registry import core_of
 from waypost._protocol.rollout_plan import RolloutPlan
@@ -24,7 +25,6 @@ from waypost._protocol.rollouts import RolloutAction, RolloutRequest, RolloutSta
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.checks import webhooks
-from waypost._server.features.diagnostics import rollouts
 from waypost._server.features.traffic.rollouts import controller, external_checks, notifications
 from waypost._server.registry.auth.principals import principal_of, using_principal
 from waypost.errors import Invalid
@@ -101,7 +101,7 @@ async def test_each_step_is_checked_at_once_and_reported(
     server: LocalServer, hook: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(external_checks, "INTERVAL_NS", 10**15)
-    async with receiving() as check, good_calls(server, "web"):
+    async with receiving() as check:
         await start(server, hold_ms=0, check_url=check.url, notify_url=hook.url)
         status = await ended(server)
     await wait_for_count(server, "delivered", 3)
@@ -110,7 +110,7 @@ async def test_each_step_is_checked_at_once_and_reported(
     assert [(body["step"], body["shares"]["2"]) for body in check.bodies] == [(0, 10), (1, 50)]
     assert hook.events == ["started", "step", "completed"]
     assert hook.bodies[1]["text"] == (
-        "The rollout of web 2 has begun a step. Its share is 50% at step 2 of 2."
+        "Rollout of web 2: running at step 2 of 2 with at most 50% of the calls."
     )
     assert SECRET not in str(check.bodies + hook.bodies)
 
@@ -123,16 +123,12 @@ async def test_late_pass_does_not_count_for_the_next_step(
     await start(server, hold_ms=0, check_url=hook.url)
     await hook.wait_for(1)
     rule = server.node.catalog.routing_rules["web"]
-    assert rule.rollout is not None
-    rollout = msgspec.structs.replace(rule.rollout, step=1)
-    await server.features.routing.write("web", msgspec.structs.replace(rule, rollout=rollout))
+    await write_rule(server, "web", rule.with_rollout(step=1))
     is_released.set()
 
-    async def waits_for_the_check() -> bool:
-        return "external check" in (await act(server)).waiting
+    await hook.wait_for(2)
 
-    async with good_calls(server, "web"):
-        await wait_until(waits_for_the_check)
+    assert "external check" in (await act(server)).waiting
 
 
 @pytest.mark.parametrize(
@@ -246,7 +242,7 @@ async def test_failed_delivery_is_retried_logged_and_counted(
     await wait_for_count(server, "delivered", 1)
 
     assert hook.events == ["started"] * 4 + ["aborted"]
-    assert "rollout of web has started. The webhook responded with 503." in caplog.text
+    assert "'started' of the rollout of web. The webhook responded with 503." in caplog.text
 
 
 async def test_pause_by_a_restore_is_reported(tmp_path: Path, hook: Receiver) -> None:
@@ -301,7 +297,7 @@ async def test_secrets_in_urls_reach_no_reader(
         started = await secured.request(PATH, method="PUT", json=body, headers=bearer(admin))
         assert started.json()["check_url"] == hook.url.replace(SECRET, "...")
         await ended(secured)
-        await wait_until(lambda: "was rolled back. The webhook" in caplog.text)
+        await wait_until(lambda: "'rolled_back' of the rollout of web." in caplog.text)
         rule = await wait_until(lambda: service._live.live_view.rule)
         seen = [repr(rule), (await agent.get("health/service/web", token=admin)).text]
 
@@ -323,7 +319,6 @@ async def test_urls_do_not_reach_a_linked_site(tmp_path: Path, hook: Receiver) -
         b = await network.site("b")
         await deploy(b, "web")
         await start(b, check_url=hook.url, notify_url=hook.url)
-        await act(b, "abort")  # A site keeps only the rollouts that have ended.
         a = await network.site("a", b=(await network.relay(b)).address)
 
         await catch_up(a)
@@ -344,25 +339,9 @@ async def test_metrics_and_problems_show_only_visible_rollouts(secured: LocalSer
         problems = (await secured.request("/api/v1/status", headers=reader)).json()["problems"]
         return next((each["message"] for each in problems if each["kind"] == "RolloutPaused"), "")
 
-    assert (await wait_until(problem)).startswith("The rollout of web is paused.")
+    assert (await wait_until(problem)).startswith("The rollout of web 2 is paused.")
     found, labels = await metrics(secured, headers=reader), 'service="web",version="2"'
     assert "mail" not in str(found)
+    assert found[f'problem{{{labels},kind="RolloutPaused"}}'] == 1
     assert [found[f'state{{{labels},state="{each}"}}'] for each in ("running", "paused")] == [0, 1]
     assert [found[f"{each}{{{labels}}}"] for each in ("step", "share_ratio")] == [1, 0.1]
-
-
-async def test_rollback_is_a_problem_for_a_limited_time(
-    server: LocalServer, hook: Receiver, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def is_reported() -> bool:
-        return any(each.kind == "RolloutRolledBack" for each in server.node.problems.current())
-
-    hook.status = 500
-    await start(server, check_url=hook.url)
-    await wait_until(is_reported)
-    expected = "The rollout of web 2 was rolled back. Run 'waypost history web' "
-    assert any(each.message.startswith(expected) for each in server.node.problems.current())
-
-    monkeypatch.setattr(rollouts, "RECENT_MS", 1)
-
-    await wait_until(lambda: not is_reported())

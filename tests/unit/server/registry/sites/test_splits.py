@@ -10,14 +10,14 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, Discovery
 
 import waypost
 from tests.support.nodes import LocalServer
-from tests.support.routing import lasting_rollout
+from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
 from tests.unit.server.api.consul.blocking import index_of
 from tests.unit.server.registry.sites.test_apis import hosts
-from waypost._protocol.commands import Attach, Register, SetRouting, Suspect
-from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
+from waypost._protocol.commands import Attach, Register, Suspect
+from waypost._protocol.routing import RoutingRule
 from waypost._server.api.native import watch
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
@@ -41,11 +41,6 @@ async def add(site: LocalServer, **versions: int) -> None:
 
 async def split(site: LocalServer, **shares: float) -> None:
     await site.features.routing.set_split("orders", shares)
-
-
-async def roll_out(site: LocalServer, state: RolloutState, **shares: float) -> None:
-    rollout = lasting_rollout("new", "old", state=state)
-    await site.features.routing.write("orders", RoutingRule(shares, rollout=rollout))
 
 
 async def catch_up(site: LocalServer) -> None:
@@ -129,19 +124,29 @@ async def test_remote_split_is_pushed_to_xds_clients(network: SiteNetwork) -> No
         assert await read() == ["127.0.0.2"]
 
 
-async def test_each_site_keeps_its_own_split_in_a_spill_over(network: SiteNetwork) -> None:
+@pytest.mark.parametrize(
+    ("at_b", "at_c", "share"),
+    [
+        (RoutingRule({"old": 90, "new": 10}), RoutingRule({"new": 100}), 0.1),
+        (canary_rule("new", 10), rejecting_rule("old"), 0.1),
+        (canary_rule("new", 90), rejecting_rule("old"), 0.5),
+    ],
+)
+async def test_each_site_keeps_its_own_rule_in_a_spill_over(
+    network: SiteNetwork, at_b: RoutingRule, at_c: RoutingRule, share: float
+) -> None:
     b, c = await network.site("b"), await network.site("c")
     await add(b, old=1, new=2)
     await add(c, old=3, new=4)
-    await split(b, old=90, new=10)
-    await split(c, new=100)
+    await write_rule(b, "orders", at_b)
+    await write_rule(c, "orders", at_c)
     a = await network.site("a", b=b.native_address, c=c.native_address)
 
     service = await watched(await network.client(a), "orders")
 
     counts = picks(service, 2_000)
     assert counts.keys() == {"1", "2", "4"}
-    assert counts["2"] / (counts["1"] + counts["2"]) == pytest.approx(0.1, abs=0.04)
+    assert counts["2"] / (counts["1"] + counts["2"]) == pytest.approx(share, abs=0.04)
     for name in SPILLING:
         assert await hosts(a, name) == "124"
 
@@ -151,13 +156,13 @@ async def test_spill_over_avoids_a_rolled_back_version_at_each_site(network: Sit
     await add(b, new=1)
     a = await network.site("a", b=b.native_address)
     await add(a, new=2)
-    await roll_out(a, "rolled_back", old=100, new=0)
+    await write_rule(a, "orders", rejecting_rule("new"))
     service = await watched(await network.client(a), "orders")
     assert set(picks(service)) == {"1"}
     for name in SPILLING:
         assert await hosts(a, name) == "1"
 
-    await roll_out(b, "rolled_back", old=100, new=0)
+    await write_rule(b, "orders", rejecting_rule("new"))
     await a.registry.deregister("orders", "2")
     instance = Instance("orders", "3", "127.0.0.3", 80, version="old")
     done = await a.registry.write([Attach("s", a.node.name, 60_000, 0), Register(instance, "s")])
@@ -174,12 +179,12 @@ async def test_link_copies_many_rules_and_frees_them(
     for name in names:
         await b.register(name, "one")
         await b.features.routing.set_split(name, {"old": 100})
-    await roll_out(b, "running", old=95, new=5)
+    await write_rule(b, "orders", canary_rule("new"))
     a = await network.site("a", b=b.native_address)
     assert a.registry._sites is not None
     rules = a.registry._sites.other("b").catalog.routing_rules
     assert sorted(rules) == names
-    assert (rules["orders"].shares["new"], rules["orders"].rollout) == (5, None)
+    assert (rules["orders"].canary, rules["orders"].is_remote) == ("new", True)
 
     await b.registry.deregister("z", "one")
     await catch_up(a)
@@ -220,18 +225,18 @@ async def test_copy_outlives_the_token_of_its_link(network: SiteNetwork) -> None
     assert across.routing("orders") is not None
 
 
-@pytest.mark.parametrize(("shares", "expected"), [({"new": 0.0}, "1"), ({}, "12")])
+@pytest.mark.parametrize(
+    ("rule", "expected"), [(rejecting_rule("new"), "1"), (canary_rule("new"), "12")]
+)
 async def test_rule_without_shares_keeps_calls_local_and_is_copied(
-    network: SiteNetwork, shares: dict[str, float], expected: str
+    network: SiteNetwork, rule: RoutingRule, expected: str
 ) -> None:
-    rollout = Rollout("new", {}, state="rolled_back")
-    command = SetRouting("orders", RoutingRule(shares, rollout=rollout))
     b = await network.site("b")
     await add(b, old=3)
     a = await network.site("a", b=b.native_address)
     await add(a, old=1, new=2)
 
-    await a.registry.write([command])
+    await write_rule(a, "orders", rule)
     c = await network.site("c", a=a.native_address)
 
     for name in SPILLING:
