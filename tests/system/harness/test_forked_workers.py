@@ -48,7 +48,7 @@ def test_every_test_runs_once(tmp_path: Path) -> None:
         ("def test(): assert 1 + 1 == 3", "1 failed, 2 passed"),
         ("def test(): print('output'.upper()); assert False", "-\nOUTPUT\n"),
         ("def test(broken_teardown): pass", "3 passed, 1 error"),
-        ("@pytest.mark.timeout(0.1)\ndef test(): time.sleep(60)", "Timeout"),
+        ("@pytest.mark.timeout(0.1, func_only=True)\ndef test(): time.sleep(60)", "Timeout"),
         ("def test(): look_up()", "3 passed, 1 error"),
         ("look_up()", "lookup of blocked.test"),
         ("def test(): os._exit(0)", "A worker crashed in"),
