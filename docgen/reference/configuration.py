@@ -39,7 +39,7 @@ VARIABLES = {
     ),
     VERSION_VARIABLE: (
         "",
-        "The default version for server integrations, `waypost register` and `waypost ready`.",
+        "The default version of a registration, and of `waypost ready`.",
     ),
     "WAYPOST_SERVICE": (
         "The registered service, or the program's name",

@@ -6,6 +6,7 @@ from any event loop, but always run on the client's own loop (see ``thread``).
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -28,7 +29,7 @@ from waypost._client.arguments import (
 )
 from waypost._client.check import Check
 from waypost._client.connection import Connection
-from waypost._client.core import ClientCore
+from waypost._client.core import VERSION_VARIABLE, ClientCore
 from waypost._client.crashes import crash_of
 from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.lanes import name_in_lane
@@ -195,7 +196,7 @@ class Registry:
                 "weighted" policy. A weight of 0 drains the instance under every policy. None counts
                 as the average weight.
             zone: The availability zone of the instance.
-            version: The version of the software that the instance runs.
+            version: The version that the instance runs. Defaults to ``$WAYPOST_VERSION``.
             lane: The lane to register in, so that the instance gets only the calls that are marked
                 with it. Defaults to ``$WAYPOST_LANE``.
             tags: Labels that consumers can filter by.
@@ -245,7 +246,7 @@ class Registry:
             port,
             None if weight is None else float(weight),
             zone,
-            version,
+            version or os.environ.get(VERSION_VARIABLE, ""),
             validate_tags(tags),
             meta,
             validate_ports(ports),

@@ -82,12 +82,15 @@ async def test_option_that_is_none_has_its_default(secured: LocalServer) -> None
         assert is_ready()
 
 
-async def test_revoked_token_fails_readiness(secured: LocalServer) -> None:
+async def test_ready_server_stays_ready_when_its_token_is_refused(
+    secured: LocalServer, caplog: pytest.LogCaptureFixture
+) -> None:
     async with server(connection_string_for(secured, await allow(secured, "orders"))):
         await wait_until(is_ready, "the server is ready")
         await administer(secured, "revoke", "orders")
 
-        await wait_until(is_refused, "readiness reports the refusal")
+        await wait_until(lambda: "could not be registered" in caplog.text, "the refusal is logged")
+        assert is_ready()
 
 
 @pytest.mark.parametrize("fault", ["unknown token", "other registry", "malformed"])

@@ -2,7 +2,8 @@
 
 A server becomes ready when the registry reports that its instance is healthy and its version is
 accepted. It then stops polling, because a later verdict or an outage of the registry must not take
-running servers out of a load balancer. Only a refused registration makes it unready again.
+running servers out of a load balancer. That includes a refused token, because a login can expire
+during an outage, and a registry that has lost its data refuses every token.
 """
 
 import mmap

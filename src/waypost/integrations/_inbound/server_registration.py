@@ -134,7 +134,7 @@ class ServerRegistration:
         # Validate now, because errors on the background thread would only be logged.
         # None selects the default, as in version=os.environ.get("VERSION").
         self.details = {key: value for key, value in details.items() if value is not None}
-        self.details.setdefault("version", os.environ.get(VERSION_VARIABLE, ""))
+        self.details["version"] = details.get("version") or os.environ.get(VERSION_VARIABLE, "")
         validate_types(**self.details)
         validate_choice("health", details.get("health", "passing"), HEALTHS)
         validate_tags(details.get("tags", ()))
@@ -157,7 +157,7 @@ class ServerRegistration:
         self._state: ReadyState = "unregistered"
         """The registry's latest response, if this worker is the registrar."""
         self._polling: OsFuture[None] | None = None
-        self._is_announced = False
+        self._is_announced = self._is_refusal_logged = False
         self.on_look: Callable[[], object] = lambda: None
         """A callback that runs periodically while the server is serving."""
         self.why_unable: Callable[[], str] = lambda: ""
@@ -323,7 +323,7 @@ class ServerRegistration:
     ) -> bool:
         """Keep the instance registered until the server stops. Return False after an error."""
         self._start_reports(registry)
-        watching = program and client_loop_of(registry).submit(self._watch(program))
+        watching = client_loop_of(registry).submit(self._watch(program)) if program else None
         may_go_on, looked_s = False, monotonic()
         self._polling = None
         try:
@@ -392,9 +392,8 @@ class ServerRegistration:
                 instance.id,
                 instance.incarnation,
                 os.getpid(),
-                bool(refusal),
                 supervisor_id(),
-                self._state,
+                "refused" if refusal and self._state != "ready" else self._state,
             )
             if shared != own:
                 workers.note(shared := own)
@@ -404,7 +403,7 @@ class ServerRegistration:
     def _adopt(self, shared: SharedInstance) -> None:
         if self._meter is not None:
             self._meter.instance_id = shared.id
-        self._readiness.state = "refused" if shared.is_refused else shared.state
+        self._readiness.state = shared.state
 
     async def _poll(self, registry: Registry, instance: Instance) -> None:
         """Follow the readiness of the instance until it is ready."""
@@ -416,15 +415,17 @@ class ServerRegistration:
             self._state = state
 
     def _refused(self, error: WaypostError) -> None:
-        if self._readiness.state != "refused":
+        if not self._is_refusal_logged:
             log.error("%s is running but could not be registered. %s", self.name, error)
-        self._readiness.state, self._is_announced = "refused", False
+        self._is_refusal_logged, self._is_announced = True, False
+        if self._state != "ready":
+            self._readiness.state = "refused"
         required.add(self._readiness)
 
     def _announce(self, registry: Registry, instance: Instance) -> None:
         if self._is_announced:
             return
-        self._is_announced = True
+        self._is_announced, self._is_refusal_logged = True, False
         address = join_host_port(instance.host, instance.port)
         _log_visibly(f"Waypost registered {instance.service}/{instance.id} at {address}.")
         if instance.port != PLACEHOLDER_PORT:

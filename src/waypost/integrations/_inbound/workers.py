@@ -43,7 +43,6 @@ class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int
     registrar: int
     """The process id of the worker that keeps the instance registered."""
-    is_refused: bool = False
     supervisor: int | None = None
     """The ``supervisor_id`` of the registrar."""
     state: ReadyState = "unregistered"
