@@ -157,7 +157,10 @@ def _register_again(
     if not is_same_session and before.session:
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
     record = Record(given, health, since_ms, why, False, session_id, catalog.revision)
-    if given.service in catalog.routing_rules:
+    is_start = given.version != held.version or (
+        before.health == "draining" and health != "draining"
+    )
+    if is_start and given.service in catalog.routing_rules:
         note_version(catalog, given)
     catalog.services.put(service, before, record)
     if session is not None:

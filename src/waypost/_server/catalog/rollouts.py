@@ -40,7 +40,8 @@ def after_registration(
     rollout = rule.active_rollout
     if rollout is not None and rollout.version == version:
         return [begun(rule, running, now_ms)]
-    if not (declared.automatic and running) or rule.shares:
+    # A version can run for so long that the rule has forgotten it.
+    if not (declared.automatic and running) or rule.shares or version in running:
         return [accepting(rule, [version])]
     ended = overtaken(rule, version, running, now_ms)
     plan = declared.rollout or RolloutPlan()

@@ -16,7 +16,6 @@ from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog import rollouts
 from waypost._server.catalog.history import Author
-from waypost._server.catalog.rows import version_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import ROUTING, Share
 from waypost._server.catalog.tables.routing import RuleChange
@@ -27,6 +26,12 @@ RULES_MAX: Final = 4_096
 """The maximum number of rules in an open registry, which has no quotas."""
 _AUTOMATIC_BYTES: Final = 2_048
 """The quota that a declaration's author pays for a rule of the registry, which fits a rollout."""
+_CHANGES_PER_ENTRY_MAX: Final = 4
+"""The changes to one rule after which a log entry accepts further new versions without a canary.
+
+Each new version costs a scan of the service. No deploy brings this many versions at once, and a
+provider could also avoid its canary by omitting the version.
+"""
 _THE_NODE: Final = ActFor("", 0)
 
 
@@ -97,8 +102,7 @@ def note_version(catalog: Catalog, instance: Instance) -> None:
     declared = catalog.declarations.services.get(service) or DeclaredService()
     if not ((declared.automatic or rule.rollout) and rollouts.is_new(rule, version)):
         return
-    # A version can run for so long that the rule has forgotten it.
-    if rule.accepts(version) and version in map(version_of, catalog.rows(service)):
+    if catalog.applied.rerouted.count(service) >= _CHANGES_PER_ENTRY_MAX:
         return
     running = _running(catalog, service, without=instance.id)
     for each in rollouts.after_registration(rule, version, running, declared, catalog.now_ms):

@@ -281,3 +281,9 @@ def test_declarer_pays_for_the_rule_and_a_full_quota_stops_no_canary() -> None:
     feed.apply(ADMIN, up("1"), up("2"))
 
     assert (feed.catalog.owners.owner_of((ROUTING, "orders")), shares(feed)["2"]) == ("ops", 5)
+
+
+def test_one_entry_judges_only_a_few_new_versions(feed: Feed) -> None:
+    feed.apply(*(up(f"v{number}") for number in range(100)))
+
+    assert len(feed.catalog.rule_history.changes) <= 5
