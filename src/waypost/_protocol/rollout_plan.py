@@ -83,7 +83,7 @@ _RANGES: Final = {
     "max_slowdown": "The slowdown must be a factor above 1 and at most 1,000.",
     "warm_up_ms": "The warm-up must be from 0 s to 30 days.",
     "stall_timeout_ms": "The stall timeout must be from 1 s to 30 days.",
-    "deadline_ms": "The deadline must be at most 30 days after the start.",
+    "deadline_ms": "The deadline must be from 0 s to 30 days.",
     "require_evidence": "The option to require evidence must be true or false.",
     "on_failure": "The action on failure must be 'rollback' or 'pause'.",
     "witnesses": f"The witnesses must be a list of at most {RULE_ITEMS_MAX} names, each with 1 to "

@@ -28,7 +28,6 @@ from waypost._server.features.traffic.sums import Sums, excess, merge, rounded, 
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import CacheShares, SharedLimit, tenant_of
 from waypost.model import InstanceId, ServiceName
-from waypost.model._limits import RULE_ITEMS_MAX
 
 SLOT_S: Final = 10
 """The resolution of the series. A slot usually covers two reports of each consumer."""
@@ -140,26 +139,15 @@ class Window(NamedTuple):
 class StoredService:
     """The series and the latest slots of one service."""
 
-    __slots__ = ("callers", "owner", "recent", "summary", "total", "versions")
+    __slots__ = ("owner", "recent", "summary", "total", "versions")
 
     def __init__(self, owner: str, slot: int) -> None:
         self.owner = owner
         """The identity that reported first, to whose share of the memory the series count."""
-        self.callers: dict[str, int] = {}
-        """The latest slot in which each tenant has reported calls, beginning with the oldest."""
         self.total = Series(slot)
         self.versions: dict[str, Series] = {}
         self.recent: dict[int, ServiceSlot] = {}
         self.summary: tuple[int, TrafficSummary | None] = (0, None)
-
-    def note_caller(self, tenant: str, slot: int) -> None:
-        """Remember a tenant's calls, and forget the oldest caller if there are too many."""
-        callers = self.callers
-        if callers.get(tenant) != slot:
-            callers.pop(tenant, None)
-            callers[tenant] = slot
-            if len(callers) > RULE_ITEMS_MAX:
-                del callers[next(iter(callers))]
 
 
 class _OpenSlot:
@@ -218,8 +206,6 @@ class TrafficStore:
         service = self._service(name, reporter.identity, latest)
         if service is None:
             return
-        if rows and reporter.source != "provider":
-            service.note_caller(tenant_of(reporter.identity), latest)
         stored: dict[str, Counts] = {}
         for version, counts in by_version.items():
             is_total = version == NO_VERSION
@@ -253,11 +239,6 @@ class TrafficStore:
         """Add calls that found no instance. The service does not have to exist."""
         counts = Counts(count, count, statuses={NO_INSTANCE: count})
         self.add(reporter, name, [], {NO_VERSION: counts}, period)
-
-    def callers_of(self, name: ServiceName) -> list[str]:
-        """Return the tenants that have reported calls to a service within the last hour."""
-        callers = self.services[name].callers if name in self.services else {}
-        return [tenant for tenant, slot in callers.items() if slot >= self.end - SLOTS]
 
     def is_reported(self, name: ServiceName) -> bool:
         """Return True if any source has reported calls to a service within the window or since."""

@@ -64,7 +64,7 @@ def test_problems_follow_the_rule_and_the_instances(
         (RoutingRule(), "1 2!", "accepted", 0, "It has no usable instance"),
         (SPLIT, "1 2", "accepted", 0, "The split gives it 0%"),
         (SPLIT, "2", "accepted", 100, "No version with a share"),
-        (canary_rule("3"), "2 3", "accepted", 95, "the canary leaves"),
+        (canary_rule("3"), "2 3", "accepted", 95, "the remaining calls"),
         (canary_rule("2"), "1 2", "canary", 5, "Step 1"),
         (canary_rule("2", 40), "1 2", "canary", 40, "40% of the old instances have gone"),
         (canary_rule("2", 50, step=2), "1 1 1 2", "canary", 25, "share by instances"),

@@ -243,3 +243,20 @@ def test_verdict_does_not_claim_the_view_of_providers_without_a_comparison() -> 
 
     assert run.outcome() == "completed"
     assert run.rollout.why.endswith("Not seen: client errors, latency, callers that do not report.")
+
+
+def test_canary_that_has_lost_the_registry_is_not_rejected() -> None:
+    run = Run(consumers=(), plan=RolloutPlan(stall_timeout_ms=10_000))
+    for each in run.replicas:
+        each.is_suspect = True
+
+    assert (run.until(200).rollout.state, run.rollout.step) == ("running", 0)
+
+
+def test_canary_that_is_deployed_again_gets_the_full_time_to_start() -> None:
+    run = Run(consumers=()).until(10)
+    run.stop(run.of(NEW))
+
+    run.until(200).launch(NEW, 1, start_s=200)
+
+    assert run.outcome() == "completed"

@@ -193,7 +193,26 @@ async def test_newer_rollout_overtakes_a_canary() -> None:
         assert "version 2: completed (not measured)" in history.text
 
 
+async def test_older_version_does_not_overtake_a_canary() -> None:
+    async with called_service() as web:
+        await web.start()
+
+        with pytest.raises(Rejected, match="To go back, run 'waypost rollout abort web'"):
+            await web.server.features.rollouts.handle(RolloutRequest("web", "start", "1"))
+
+
 # Evidence
+
+
+async def test_caller_of_an_idle_service_stays_a_witness() -> None:
+    async with called_service() as web:
+        web.clock.move(7_200 * 10**9)
+        await web.run(10)
+        await web.start()
+
+        await web.run(15, shop=BAD)
+
+        assert (await web.status()).decided_by == ("shop",)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ on the rule's revision, so it cannot undo an operator's request or the write of 
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextvars import Context
 from functools import partial
 from typing import Final
@@ -35,6 +35,7 @@ from waypost._server.runtime.scheduler import scheduler
 from waypost._server.tenants import tenant_of
 from waypost.errors import WaypostError
 from waypost.model import Revision, ServiceName
+from waypost.model._limits import RULE_ITEMS_MAX
 
 log = logging.getLogger("waypost.server")
 
@@ -55,7 +56,9 @@ class RolloutController:
         self._active: dict[ServiceName, Progress] = {}
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
         """The instances of the services that have a rule, each with the service's revision."""
-        self._traffic, self._informed_ns = traffic.store, node.clock() + LISTEN_NS
+        self._callers: dict[ServiceName, list[str]] = {}
+        """The tenants that last called each service, however long ago, oldest first."""
+        self._informed_ns = node.clock() + LISTEN_NS
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
         self._due_ns: int | None = 0
         """The time of the next decisions, or None while they are being queued."""
@@ -63,6 +66,7 @@ class RolloutController:
         """The tenants whose decisions are queued or being made."""
         node.on_tick.append(self._tick)
         node.observers.on_applied.append(self._note_crashes)
+        node.observers.on_services_changed.append(self._forget_callers)
         traffic.on_counts.append(self._add)
 
     @property
@@ -93,10 +97,9 @@ class RolloutController:
             self._fleets[service] = revision, fleet
         return fleet
 
-    def with_callers(self, service: ServiceName, rule: RoutingRule) -> RoutingRule:
-        """Return the rule in which the service's callers so far are the rollout's witnesses."""
-        callers = self._traffic.callers_of(service)
-        return rule.with_rollout(callers=tuple(each or ANYONE for each in callers))
+    def callers_of(self, service: ServiceName) -> tuple[str, ...]:
+        """Return the latest tenants that have reported calls since this node started."""
+        return tuple(self._callers.get(service, ()))
 
     def _progress_of(self, service: ServiceName) -> Progress | None:
         """Return the progress for a service's current rule, or None if it has no canary."""
@@ -126,8 +129,22 @@ class RolloutController:
         rows: Sequence[InstanceCounts],
         source: TrafficSource,
     ) -> None:
+        identity = identity or ANYONE
+        if source != "provider" and self._exists(service):
+            tenant = tenant_of(identity)
+            others = (each for each in self._callers.get(service, ()) if each != tenant)
+            self._callers[service] = [*others, tenant][-RULE_ITEMS_MAX:]
         if (progress := self._progress_of(service)) is not None:
-            progress.add(identity or ANYONE, rows, source)
+            progress.add(identity, rows, source)
+
+    def _exists(self, service: ServiceName) -> bool:
+        catalog = self._node.catalog
+        return service in catalog.services.by_name or service in catalog.routing_rules
+
+    def _forget_callers(self, changed: Collection[ServiceName]) -> None:
+        for service in changed:
+            if service in self._callers and not self._exists(service):
+                del self._callers[service]
 
     def _note_crashes(self, _: Revision, applied: Applied) -> None:
         # An expired instance may only have lost the registry, so it counts once it is replaced.
@@ -176,7 +193,8 @@ class RolloutController:
         rule = progress.decide(self.now_ms, fleet)
         # The catalog has begun the canary, but knows no traffic.
         if progress.rollout.callers is None and self._node.clock() >= self._informed_ns:
-            rule = self.with_callers(service, rule or self._node.catalog.routing_rules[service])
+            rule = rule or self._node.catalog.routing_rules[service]
+            rule = rule.with_rollout(callers=self.callers_of(service))
         self._write(service, rule)
         self._checks.call_if_due(service, progress)
 

@@ -77,6 +77,13 @@ class Fleet:
         total = sum(parts.values()) or 1
         return {each: round(100 * parts.get(each, 0) / total, 2) for each in self.running}
 
+    def started_before(self, version: str, other: str) -> bool:
+        """Return True if both versions have instances, and ``version`` has the oldest of them."""
+        both = [each for each in self.members.values() if each.version in (version, other)]
+        if len({each.version for each in both}) < 2:
+            return False
+        return min(both, key=lambda each: each.incarnation).version == version
+
     def zone_of(self, row: InstanceCounts) -> str:
         """Return the zone that has served a row. Some sources name only the version."""
         member = self.members.get(row.id)

@@ -118,10 +118,18 @@ class RolloutOperations:
             )
             if version not in running:
                 return rule
-            return self._controller.with_callers(service, begun(rule, running, now_ms))
+            callers = self._controller.callers_of(service)
+            return begun(rule, running, now_ms).with_rollout(callers=callers)
 
         # An invalid request must not end the other rollout, whose end has its own history entry.
         validate_rule(started(RoutingRule(), version, plan, origin, now_ms))
+        canary = (self._routing.get(service) or RoutingRule()).canary
+        fleet = await in_slices(self._controller.fleet_of(service))
+        if canary and fleet.started_before(version, canary):
+            raise Rejected(
+                f"Version {version} is older than the canary {canary}, so it cannot overtake it. "
+                f"To go back, run 'waypost rollout abort {service}'."
+            )
         await self._update(service, end_other)
         await self._update(service, start)
 
@@ -191,13 +199,13 @@ class RolloutOperations:
 
         The warning does not say whether a witness exists, because only admins may know that.
         """
-        callers, warning = self._store.callers_of(status.service), ""
+        callers, warning = self._controller.callers_of(status.service), ""
         if not self._node.settings.collects_traffic:
             warning = "The node runs with --no-traffic, so the version will not be measured."
         elif silent := [name for name in status.witnesses if tenant_of(name) not in callers]:
             warning = (
-                f"No calls from the witness {' or '.join(map(repr, silent))} were reported in the "
-                "last hour. Check that each name is an identity or @RULE that calls the service."
+                f"No calls from the witness {' or '.join(map(repr, silent))} were reported. "
+                "Check that each name is an identity or @RULE that calls the service."
             )
         elif not self._store.is_reported(status.service):
             warning = (

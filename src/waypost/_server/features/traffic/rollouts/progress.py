@@ -122,6 +122,9 @@ class Progress:
     def see(self, fleet: Fleet) -> None:
         """Take note of the service's current instances."""
         if fleet is not self._fleet:
+            version = self.rollout.version
+            if self._healthy_ms and version in fleet.running and version not in self._fleet.running:
+                self._unhealthy_ms = 0  # The version was deployed again, and needs time to start.
             self._fleet, (new, old) = fleet, self._restarts
             self._sampler.retain(fleet, new.observe(fleet, self._decided_ms))
             old.observe(fleet, self._decided_ms)
@@ -165,7 +168,7 @@ class Progress:
         if self.is_healthy:
             self._healthy_ms += elapsed_ms
             self._unhealthy_ms = 0
-        else:
+        elif not fleet.running[self.rollout.version]:  # A suspect may only have lost the registry.
             self._unhealthy_ms += elapsed_ms
         share = fleet.shares(self._rule).get(self.rollout.version, 0)
         if share > self._share > 0:
@@ -258,9 +261,7 @@ class Progress:
     def _after_holds(self) -> RoutingRule:
         rule, now_ms = self._rule, self._decided_ms
         if failing := self._witnesses.failing_without_old_calls():
-            why = (
-                f"Version {self.rollout.version} fails most calls, and none go to the old version."
-            )
+            why = f"Version {self.rollout.version} fails most of the calls that cannot be compared."
             return self._failed(why, failing)
         if not (missing := self._missing_evidence()):
             why, names = f"Every step passed. {self._coverage()}", self._witnesses.in_favor()

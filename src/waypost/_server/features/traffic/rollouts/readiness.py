@@ -47,7 +47,7 @@ async def _state_of(catalog: Catalog, service: ServiceName, request: ReadyReques
     named = (catalog.service(service) or {}).get(request.instance)
     versions, is_healthy, is_circular = set[str](), False, False
     async for record in cooperatively([named] if named else catalog.records(service)):
-        if _matches(record, request):
+        if _matches(record, request) and (named or record.health != "draining"):
             versions.add(record.instance.version)
             is_healthy |= record.health in ("passing", "warning") and not record.suspect
             checks = catalog.checks.own((service, record.instance.id))

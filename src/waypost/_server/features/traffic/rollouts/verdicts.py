@@ -156,7 +156,7 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
     if not share:
         return "Its instances are suspect, and another version has healthy ones."
     return (
-        "It gets the calls that the canary leaves."
+        "The accepted versions share the remaining calls."
         if rule.canary
         else "Calls follow the instances."
     )
