@@ -1,7 +1,7 @@
 """The ``waypost ready`` command, which gives the verdict on a version to scripts and probes."""
 
 import time
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Final
 
 import click
@@ -16,6 +16,8 @@ from waypost._client.lanes import name_in_lane
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, ReadyStatus
+from waypost._protocol.routing import state_text
+from waypost.errors import WaypostError
 
 _EXIT_CODES: Final[dict[ReadyState, int]] = {
     "ready": exits.OK,
@@ -63,13 +65,20 @@ async def ready(
             if error and (is_late or exits.exit_code_of(error) != exits.NO_RESPONSE):
                 raise error
             if state != shown:
-                _show(shown := state)
+                await _show(registry, request, shown := state)
             if is_late or state in ("ready", "rejected"):
                 return _EXIT_CODES[state]
 
 
-def _show(state: ReadyState) -> None:
+async def _show(registry: "waypost.Registry", request: ReadyRequest, state: ReadyState) -> None:
+    why = REASONS[state]
+    if state in ("canary", "rejected", "ready"):
+        with suppress(WaypostError):  # A pipeline's log should show the fault, or "not measured".
+            rollout = await registry.rollout(request.service)
+            if rollout.version == request.version:
+                result = state_text(rollout.state, rollout.label)
+                why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
     if output.is_for_people():
-        echo(REASONS[state])
+        echo(why)
     else:
-        output.print_json(ReadyStatus(state, REASONS[state]))
+        output.print_json(ReadyStatus(state, why))

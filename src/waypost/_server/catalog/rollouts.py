@@ -34,19 +34,21 @@ def after_registration(
     rule: RoutingRule, version: str, running: Running, declared: DeclaredService, now_ms: int
 ) -> list[RoutingRule]:
     """Return the rules to store, in order, when a new version registers its first instance."""
-    if all(each in rule.rejected for each in running):
+    if running and all(each in rule.rejected for each in running):
         # The team has kept these versions. Without a baseline, one instance would get all calls.
         rule = accepting(rule, running)
+        return [rule, *after_registration(rule, version, running, declared, now_ms)]
     rollout = rule.active_rollout
     if rollout is not None and rollout.version == version:
         return [begun(rule, running, now_ms)]
     # A version can run for so long that the rule has forgotten it.
     if not (declared.automatic and running) or rule.shares or version in running:
         return [accepting(rule, [version])]
-    ended = overtaken(rule, version, running, now_ms)
+    if rollout is not None:
+        rule = overtaken(rule, version, running, now_ms)
+        return [rule, *after_registration(rule, version, running, declared, now_ms)]
     plan = declared.rollout or RolloutPlan()
-    canary = begun(started(ended, version, plan, declared.origin, now_ms), running, now_ms)
-    return [ended, canary] if rollout else [canary]
+    return [begun(started(rule, version, plan, declared.origin, now_ms), running, now_ms)]
 
 
 def accepting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
@@ -94,6 +96,8 @@ def overtaken(rule: RoutingRule, version: str, running: Running, now_ms: int) ->
         return in_state(rule, "rolled_back", rollout.why, now_ms, decided_by=rollout.decided_by)
     if rollout.version not in running:
         return in_state(rule, "canceled", why, now_ms)
+    if rollout.state == "paused" or not running[rollout.version]:
+        return in_state(rule, "rolled_back", f"{why} That canary was paused or unhealthy.", now_ms)
     if rollout.plan.require_evidence:
         return in_state(rule, "rolled_back", f"{why} The plan requires evidence.", now_ms)
     return in_state(rule, "completed", why, now_ms, label="not measured")

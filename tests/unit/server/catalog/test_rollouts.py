@@ -287,3 +287,15 @@ def test_one_entry_judges_only_a_few_new_versions(feed: Feed) -> None:
     feed.apply(*(up(f"v{number}") for number in range(100)))
 
     assert len(feed.catalog.rule_history.changes) <= 5
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_overtaken_canary_is_rejected_if_paused_or_unhealthy(feed: Feed, is_paused: bool) -> None:
+    if is_paused:
+        roll_out(feed, "2", "paused")
+    else:
+        feed.one(Register(instance("i2", version="2"), health="starting"))
+
+    feed.one(up("3"))
+
+    assert (rule_of(feed).rejected, rule_of(feed).canary) == (("2",), "3")

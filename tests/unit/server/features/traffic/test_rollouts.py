@@ -193,12 +193,18 @@ async def test_newer_rollout_overtakes_a_canary() -> None:
         assert "version 2: completed (not measured)" in history.text
 
 
-async def test_older_version_does_not_overtake_a_canary() -> None:
+async def test_rollout_of_an_older_version_warns() -> None:
+    async with called_service() as web:
+        assert "a newer version gets most calls" in (await web.start(version="1")).warning
+
+
+@pytest.mark.parametrize("version", ["1", "typo"])
+async def test_only_a_newer_version_overtakes_a_canary(version: str) -> None:
     async with called_service() as web:
         await web.start()
 
-        with pytest.raises(Rejected, match="To go back, run 'waypost rollout abort web'"):
-            await web.server.features.rollouts.handle(RolloutRequest("web", "start", "1"))
+        with pytest.raises(Rejected, match="First run 'waypost rollout abort web'"):
+            await web.server.features.rollouts.handle(RolloutRequest("web", "start", version))
 
 
 # Evidence

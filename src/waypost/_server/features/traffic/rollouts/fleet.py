@@ -46,6 +46,8 @@ class Fleet:
         """The usable instances of each version. See ``catalog.rollouts``."""
         self.healthy = Counter[str]()
         """The usable instances of each version that are not suspect."""
+        self._arrivals: dict[str, int] = {}
+        """The lowest incarnation of each running version."""
         self._claims = Counter[Claim]()
         self._zones = defaultdict[str, set[str]](set)
         self.add(records)
@@ -60,6 +62,8 @@ class Fleet:
             )
             if record.health != "draining":
                 self.running[version] += is_usable
+                first = self._arrivals.get(version, instance.incarnation)
+                self._arrivals[version] = min(first, instance.incarnation)
             if is_usable:
                 self.healthy[version] += not record.suspect
                 self._claims[claim_of(record)] += 1
@@ -77,12 +81,9 @@ class Fleet:
         total = sum(parts.values()) or 1
         return {each: round(100 * parts.get(each, 0) / total, 2) for each in self.running}
 
-    def started_before(self, version: str, other: str) -> bool:
-        """Return True if both versions have instances, and ``version`` has the oldest of them."""
-        both = [each for each in self.members.values() if each.version in (version, other)]
-        if len({each.version for each in both}) < 2:
-            return False
-        return min(both, key=lambda each: each.incarnation).version == version
+    def is_newer(self, version: str, other: str) -> bool:
+        """Return True if a version is running, and has registered after another running one."""
+        return version in self._arrivals and self._arrivals[version] > self._arrivals[other]
 
     def zone_of(self, row: InstanceCounts) -> str:
         """Return the zone that has served a row. Some sources name only the version."""

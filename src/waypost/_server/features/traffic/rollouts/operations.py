@@ -65,7 +65,7 @@ class RolloutOperations:
             await self._update(service, lambda rule, _: self._act(request, rule))
         if self._routing.get(service) is None or (status := await self._status(service)) is None:
             raise _unknown(service)
-        return self._with_warning(status) if request.action == "start" else status
+        return await self._with_warning(status) if request.action == "start" else status
 
     async def listed(self) -> RolloutList:
         """Return the latest rollout of each service that the principal may resolve."""
@@ -125,10 +125,15 @@ class RolloutOperations:
         validate_rule(started(RoutingRule(), version, plan, origin, now_ms))
         canary = (self._routing.get(service) or RoutingRule()).canary
         fleet = await in_slices(self._controller.fleet_of(service))
-        if canary and fleet.started_before(version, canary):
+        # Overtaking accepts the canary, which a typo or an attempt to go back must not do.
+        if (
+            canary
+            and canary in fleet.running.keys() - {version}
+            and not fleet.is_newer(version, canary)
+        ):
             raise Rejected(
-                f"Version {version} is older than the canary {canary}, so it cannot overtake it. "
-                f"To go back, run 'waypost rollout abort {service}'."
+                f"Version {canary} is being rolled out, and version {version} has not started "
+                f"since. First run 'waypost rollout abort {service}', or promote the canary."
             )
         await self._update(service, end_other)
         await self._update(service, start)
@@ -194,13 +199,22 @@ class RolloutOperations:
                     "deploy the old version again, or set a split if it still runs."
                 )
 
-    def _with_warning(self, status: RolloutStatus) -> RolloutStatus:
-        """Warn if a rollout that has just started may not be measured.
+    async def _with_warning(self, status: RolloutStatus) -> RolloutStatus:
+        """Warn if a rollout that has just started looks like a mistake, or may not be measured.
 
         The warning does not say whether a witness exists, because only admins may know that.
         """
         callers, warning = self._controller.callers_of(status.service), ""
-        if not self._node.settings.collects_traffic:
+        fleet, version = await in_slices(self._controller.fleet_of(status.service)), status.version
+        others = [each for each, share in status.shares.items() if share and each != version]
+        if not fleet.running:
+            warning = f"The service {status.service!r} has no instances. Check its name."
+        elif version in fleet.running and any(fleet.is_newer(each, version) for each in others):
+            warning = (
+                f"Version {version} is now the canary, so a newer version gets most calls. To go "
+                "back instead, promote this canary, and then set a split or stop the newer version."
+            )
+        elif not self._node.settings.collects_traffic:
             warning = "The node runs with --no-traffic, so the version will not be measured."
         elif silent := [name for name in status.witnesses if tenant_of(name) not in callers]:
             warning = (

@@ -195,9 +195,11 @@ class Progress:
         """Return the reason why the canary cannot be labeled "passed", or ""."""
         version, good = self.rollout.version, self._witnesses.good_calls
         if good < CALLS_MIN:
+            calls = self._new.merged()
             return (
-                f"Only {good} successful calls to version {version} could be compared with calls "
-                f"to the old version, and {CALLS_MIN} are needed."
+                f"Version {version} has had {calls.requests:,.0f} calls, of which "
+                f"{calls.errors:,.0f} failed. {good} successful ones were compared with calls to "
+                f"the old version, but {CALLS_MIN} are needed."
             )
         if self._witnesses.has_doubt:
             return f"Version {version} may be worse, but it has had too few calls to tell."

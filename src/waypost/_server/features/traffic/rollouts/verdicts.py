@@ -148,10 +148,10 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
     if version in rule.rejected:
         return "A rejected version gets calls only if no other version has a usable instance."
     if rule.rollout and version == rule.canary:
-        if share < round(rule.rollout.limit, 2):
+        if share > round(step := rule.rollout.plan.steps[rule.rollout.step], 2):
+            return f"It gets more than its step of {step:g}%, because old instances have gone."
+        if share < round(step, 2):
             return "A canary never gets more than its share by instances."
-        if rule.rollout.limit > rule.rollout.plan.steps[rule.rollout.step]:
-            return f"{share:g}% of the old instances have gone."
         return f"Step {rule.rollout.step + 1} of its rollout allows {share:g}%."
     if not share:
         return "Its instances are suspect, and another version has healthy ones."
