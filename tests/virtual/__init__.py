@@ -9,7 +9,8 @@ Each module imports only the ones above it:
 - ``programs``: the programs of a node, an agent, a provider and a consumer.
 - ``deployment``: the operations from which a scenario is written.
 - ``verdict``: compares the consumers with the control.
-- ``steps`` and ``search``: generate scenarios, and shrink those that fail.
+- ``deploys``: a platform that deploys versions, and checks their shares.
+- ``steps``, ``sequences`` and ``search``: generate scenarios, and shrink those that fail.
 - ``plugin``: the connection to pytest.
 """
 

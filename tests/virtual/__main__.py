@@ -11,13 +11,13 @@ from collections import Counter
 
 from tests.support.async_runner import close_late_connections
 from tests.support.network_guard import sitecustomize as network_guard
-from tests.virtual.search import run, shrink
-from tests.virtual.steps import generate
+from tests.virtual.search import KINDS, run, shrink
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.virtual", description=__doc__)
     add = parser.add_argument
+    add("kind", nargs="?", choices=KINDS, default="incidents", help="(default: incidents)")
     add("--seed", type=int, help="the first seed (default: new)")
     limit = parser.add_mutually_exclusive_group().add_argument
     limit("--seconds", type=float, default=60, help="how long to search (default: 60)")
@@ -31,7 +31,7 @@ def _parse_arguments() -> argparse.Namespace:
         if options.steps is not None:
             parser.error("--steps selects the steps of one seed. Pass --seed too.")
         options.seed = secrets.randbelow(10**9)
-    count = len(generate(options.seed)[1])
+    count = len(KINDS[options.kind].generate(options.seed)[1])
     if not set(options.steps or ()) <= set(range(count)):
         parser.error(f"This seed has no such step. Use the numbers from 0 to {count - 1}.")
     return options
@@ -46,12 +46,12 @@ def main() -> int:
     close_late_connections()
     gc.freeze()
     if options.steps is not None:
-        result = run(options.seed, options.steps)
+        result = run(options.seed, options.steps, kind=options.kind)
         print(result.report())
         return int(bool(result.unexplained))
     began_s, virtual_s, runs, failures, limits = time.monotonic(), 0.0, 0, 0, Counter[str]()
     for seed in itertools.islice(itertools.count(options.seed), options.count):
-        result = run(seed)
+        result = run(seed, kind=options.kind)
         runs, virtual_s = runs + 1, virtual_s + result.virtual_s
         limits.update({each.limit for each in result.findings if each.limit})
         verdict = "FAILED" if result.unexplained else "passed"

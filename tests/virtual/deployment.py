@@ -188,7 +188,7 @@ class Deployment:
         """
         self._apis.setdefault(service, api)
         for old in self.providers(service):
-            await self._add_provider(service, version)
+            await self.add_provider(service, version)
             await self.remove(old)
         return await self.scale(service, replicas or len(self.providers(service)) or 1, version)
 
@@ -196,10 +196,30 @@ class Deployment:
         """Start or stop providers until there are ``replicas``, and return them."""
         while len(providers := self.providers(service)) != replicas:
             if len(providers) < replicas:
-                await self._add_provider(service, version or providers[-1].version)
+                await self.add_provider(service, version or providers[-1].version)
             else:
                 await self.remove(providers[0])
         return providers
+
+    async def add_provider(self, service: str, version: str, error_rate: float = 0) -> None:
+        """Start a provider of a deployed service, and wait until it has registered."""
+        number = next(self._numbers)
+        name, port = f"{service}-{number}", 9000 + number
+        if self._apis[service] == "python":
+            provider = PythonProvider(name, name, service, version, port)
+            provider.registry = await self._credential(service)
+            provider.on_drained = self._check_drain
+        else:
+            provider = ConsulProvider(name, await self._free_machine(), service, version, port)
+        provider.error_rate = error_rate
+        self.all_providers.append(provider)
+        await self._start(provider)
+        # An agent also accepts a registration during an outage, so wait as the docs advise.
+        await wait_until(
+            lambda: self.leader.is_ready and provider.address in self.leader.instances(service),
+            timeout_s=_READY_S,
+        )
+        provider.added_s = self.world.elapsed_s
 
     async def remove(self, provider: Provider) -> None:
         """Stop a provider gracefully. If it is down, wait until it can deregister."""
@@ -212,14 +232,17 @@ class Deployment:
     async def start_consumers(self, *services: str) -> list[Consumer]:
         """Start and return a Python, a Consul and a DNS consumer. The last two share an agent."""
         number = next(self._numbers)
-        python = PythonConsumer(f"python-{number}", "", services)
-        python.registry = await self._credential("shop")
-        python.cache_dir = self._directory / python.name
+        python = await self._python_consumer(number, services)
         await self._start_agent(machine := f"edge-{number}")
         consul = ConsulConsumer(f"consul-{number}", machine, services)
         consumers = [python, consul, DnsConsumer(f"dns-{number}", machine, services)]
         await self._start(*consumers)
         return consumers
+
+    async def start_python_consumer(self, *services: str) -> PythonConsumer:
+        """Start and return only a Python consumer, which needs no agent."""
+        await self._start(consumer := await self._python_consumer(next(self._numbers), services))
+        return consumer
 
     async def restart(self, program: Program) -> None:
         """Stop a program gracefully, and start it again."""
@@ -257,7 +280,7 @@ class Deployment:
             request_cluster, ClusterRequest("switch", engine=engine), needs_all=True
         )
 
-    async def apply(self) -> None:
+    async def apply(self, *, automatic: bool = False) -> None:
         """Declare the services, and give the trust rule a grant that no client needs."""
         grants = Grants(("{name}",), ("*",), keys_read=(f"unused-{next(self._numbers)}/",))
         claims = (("sub", "{name}"),)
@@ -265,7 +288,7 @@ class Deployment:
         trust = {}
         for issuer in self.of(Issuer):
             trust[rule.name] = replace(rule, jwks_file=str(issuer.keys_file))
-        services = dict.fromkeys(self._apis, DeclaredService())
+        services = dict.fromkeys(self._apis, DeclaredService(automatic=automatic))
         request = ConfigurationRequest("apply", Apply("git", services, trust=trust, prunes=True))
         await wait_until(lambda: self._request(request_configuration, request), timeout_s=_READY_S)
 
@@ -346,23 +369,11 @@ class Deployment:
 
         await wait_until(is_done, f"{program} is ready", timeout_s=_READY_S)
 
-    async def _add_provider(self, service: str, version: str) -> None:
-        number = next(self._numbers)
-        name, port = f"{service}-{number}", 9000 + number
-        if self._apis[service] == "python":
-            provider = PythonProvider(name, name, service, version, port)
-            provider.registry = await self._credential(service)
-            provider.on_drained = self._check_drain
-        else:
-            provider = ConsulProvider(name, await self._free_machine(), service, version, port)
-        self.all_providers.append(provider)
-        await self._start(provider)
-        # An agent also accepts a registration during an outage, so wait as the docs advise.
-        await wait_until(
-            lambda: self.leader.is_ready and provider.address in self.leader.instances(service),
-            timeout_s=_READY_S,
-        )
-        provider.added_s = self.world.elapsed_s
+    async def _python_consumer(self, number: int, services: Sequence[str]) -> PythonConsumer:
+        consumer = PythonConsumer(f"python-{number}", "", services)
+        consumer.registry = await self._credential("shop")
+        consumer.cache_dir = self._directory / consumer.name
+        return consumer
 
     def _check_drain(self, provider: PythonProvider, result: Drained) -> None:
         """Record the consumers that have missed a drain, if the drain reports success."""

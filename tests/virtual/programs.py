@@ -8,6 +8,7 @@ import asyncio
 import json
 import math
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
@@ -26,7 +27,11 @@ from jwt.algorithms import OKPAlgorithm
 import waypost
 from tests.support.waiting import wait_until
 from tests.virtual.world import Process, current_world, inside
+from waypost._client.readiness import follow_readiness
+from waypost._client.registry import core_of
 from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.readiness import ReadyRequest
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.wire import Drained
 from waypost._server.agent import app as agent_app
 from waypost._server.app import Server
@@ -41,6 +46,8 @@ CHECK_INTERVAL_S: Final = 10
 """The interval of the HTTP checks, which is the default of Spring Cloud Consul."""
 _TIMEOUT_S: Final = 5.0
 """The timeout of the applications' requests, which is the default of httpx and of glibc's DNS."""
+_PICKS: Final = 300
+"""The picks that measure a share. They are evenly spaced, so the error is at most 0.01."""
 _AGENT_URL: Final = "http://127.0.0.1:8500/v1"
 _AGENT_DNS: Final = {"where": "127.0.0.1", "port": 8600}
 
@@ -212,7 +219,7 @@ class Provider(Program):
 
 
 class PythonProvider(Provider):
-    """Registers with the Python client, and stops as the server hooks do."""
+    """Registers with the Python client, and becomes ready and stops as the server hooks do."""
 
     registry: Callable[[], str]
     """Returns the current connection string."""
@@ -222,13 +229,28 @@ class PythonProvider(Provider):
     def is_ready(self) -> bool:
         return super().is_ready and self.registration.state == "registered"
 
+    @property
+    def passes_probe(self) -> bool:
+        """Whether ``/.waypost-ready`` would succeed."""
+        return super().is_ready and self._polling.done() and self._polling.result()
+
+    async def _poll_until_ready(self, registry: waypost.Registry) -> bool:
+        await wait_until(lambda: self.is_ready, timeout_s=math.inf)
+        request = ReadyRequest(self.service, self.version, self.registration.instance.id)
+        async for _ in follow_readiness(core_of(registry), request):
+            pass
+        self.world.note("is ready")
+        return True
+
     @asynccontextmanager
     async def _registered(self) -> AsyncIterator[None]:
         async with waypost.connect(self.registry(), cache_dir=None) as registry:
             self.registration = await registry.register(
                 self.service, host=self.ip, port=self.port, version=self.version
             )
+            self._polling = asyncio.create_task(self._poll_until_ready(registry))
             yield
+            self._polling.cancel()
             with suppress(waypost.WaypostError):
                 self.on_drained(self, await self.registration.drain(DRAIN_S))
             await asyncio.sleep(LINGER_S)
@@ -292,6 +314,7 @@ class Consumer(Program):
     def __init__(self, name: str, machine: str, services: Sequence[str]) -> None:
         super().__init__(name, machine)
         self.services, self.calls_per_s = services, 1.0
+        self.is_idle = False
         self.calls: list[Call] = []
 
     async def _main(self, stop: asyncio.Event) -> None:
@@ -302,7 +325,8 @@ class Consumer(Program):
             self._has_started = True
             while not stop.is_set():
                 service, method = rng.choice(self.services), rng.choice(("GET", "POST"))
-                calls.create_task(self._call(client, service, method))
+                if not self.is_idle:
+                    calls.create_task(self._call(client, service, method))
                 await asyncio.sleep(rng.expovariate(self.calls_per_s * len(self.services)))
 
     def _running(self) -> Any:
@@ -340,10 +364,26 @@ class PythonConsumer(Consumer):
         records = self._copies[instance.service].records
         return any(each.instance.id == instance.id and each.health == "passing" for each in records)
 
+    def rule_of(self, service: str) -> RoutingRule:
+        """Return the consumer's copy of a service's routing rule."""
+        return self._copies[service].live_view.rule or RoutingRule()
+
+    def shares(self, service: str) -> dict[str, float]:
+        """Return the fraction of the picks that each address gets now.
+
+        The calls are too few to measure a share. The picks come from a second view, which takes
+        the instances of a version in turn, and does not learn from the calls.
+        """
+        pool = self._copies[service].pool
+        with inside(self.process):
+            picks = Counter(pool.pick() for _ in range(_PICKS) if pool.endpoints)
+        return {f"{e.instance.host}:{e.instance.port}": n / _PICKS for e, n in picks.items()}
+
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[httpx2.AsyncClient]:
         async with waypost.connect(self.registry(), cache_dir=self.cache_dir) as registry:
-            self._copies = {name: registry.service(name)._live for name in self.services}
+            views = [registry.service(name, "round_robin") for name in self.services]
+            self._copies = {view.name: view._live for view in views}
             balancer = waypost.Balancer(registry, services=self.services)
             async with _http_client(transport=AsyncTransport(balancer)) as client:
                 yield client

@@ -6,16 +6,19 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from simulator.checkers.minimise import ddmin
+from tests.virtual import sequences
+from tests.virtual import steps as incidents
 from tests.virtual.deployment import Deployment
-from tests.virtual.steps import Setup, Step, generate, perform
-from tests.virtual.verdict import Finding, judge
+from tests.virtual.verdict import Finding
 from tests.virtual.world import VirtualWorld
 
-_SCENARIO_S: Final = 1800
-"""A scenario that takes longer is stuck. The longest fault lasts a quarter of this time."""
+KINDS: Final = {"incidents": incidents, "deploys": sequences}
+"""The modules that generate and perform each kind of scenario."""
+_SCENARIO_S: Final = 2400
+"""A scenario that takes longer is stuck. Three deploys and the healing can need 2,160 s."""
 _SHRINK_ATTEMPTS: Final = 30
 """Each attempt is a run of a few seconds, and a dozen steps rarely need more attempts."""
 
@@ -23,6 +26,7 @@ _SHRINK_ATTEMPTS: Final = 30
 class Run(NamedTuple):
     """The result of one scenario."""
 
+    kind: str
     seed: int
     numbers: Sequence[int]
     """The positions of the steps that ran, among all steps of the seed."""
@@ -38,9 +42,11 @@ class Run(NamedTuple):
 
     def summary(self) -> str:
         """Return the steps, the first unexplained findings and the command that repeats the run."""
-        setup, steps = generate(self.seed)
+        setup, steps = KINDS[self.kind].generate(self.seed)
         numbers = " ".join(map(str, self.numbers))
-        command = f"{sys.executable} -m tests.virtual --seed {self.seed} --steps {numbers}"
+        command = (
+            f"{sys.executable} -m tests.virtual {self.kind} --seed {self.seed} --steps {numbers}"
+        )
         lines = [f"Seed {self.seed}: {setup}"]
         lines += (f"  {n:2}. after {steps[n].at_s:7.3f} s, {steps[n]}" for n in self.numbers)
         lines += map(str, self.unexplained[:3])
@@ -50,29 +56,27 @@ class Run(NamedTuple):
         return "\n".join((*self.timeline, "", self.summary()))
 
 
-def run(seed: int, numbers: Sequence[int] | None = None) -> Run:
+def run(seed: int, numbers: Sequence[int] | None = None, *, kind: str = "incidents") -> Run:
     """Run the scenario of a seed in a new world, with all of its steps or with some."""
-    setup, steps = generate(seed)
+    setup, steps = KINDS[kind].generate(seed)
     numbers = range(len(steps)) if numbers is None else numbers
     world = VirtualWorld(seed)
     with (
         tempfile.TemporaryDirectory(prefix="waypost-virtual-") as directory,
         asyncio.Runner(loop_factory=lambda: world.main) as runner,
     ):
-        findings = runner.run(_findings(Path(directory), setup, [steps[n] for n in numbers]))
+        findings = runner.run(_findings(kind, Path(directory), setup, [steps[n] for n in numbers]))
         timeline = [line.replace(directory, "") for line in world.timeline]
         digest = hashlib.sha256(repr((world.digest, timeline)).encode()).hexdigest()[:12]
-        return Run(seed, numbers, findings, timeline, digest, world.elapsed_s)
+        return Run(kind, seed, numbers, findings, timeline, digest, world.elapsed_s)
 
 
-async def _findings(directory: Path, setup: Setup, steps: list[Step]) -> list[Finding]:
-    deployment = Deployment(directory)
+async def _findings(kind: str, directory: Path, setup: object, steps: list[Any]) -> list[Finding]:
     try:
         async with asyncio.timeout(_SCENARIO_S):
-            await perform(deployment, setup, steps)
+            return await KINDS[kind].perform(Deployment(directory), setup, steps)
     except (AssertionError, TimeoutError) as error:
         return [Finding("failed step", str(error) or "An operation did not end.")]
-    return await judge(deployment)
 
 
 def shrink(failed: Run) -> Run:
@@ -81,7 +85,7 @@ def shrink(failed: Run) -> Run:
 
     def fails(numbers: list[int]) -> bool:
         nonlocal smallest
-        attempt = run(failed.seed, numbers)
+        attempt = run(failed.seed, numbers, kind=failed.kind)
         if any(each.rule == rule for each in attempt.unexplained):
             smallest = attempt
             print("It still fails with --steps", *numbers, flush=True)

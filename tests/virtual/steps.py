@@ -8,7 +8,7 @@ that is where races are. Steps name roles instead of programs, so any subset of 
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from random import Random
@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Agent, DnsConsumer, Issuer, Program, PythonConsumer
+from tests.virtual.verdict import Finding, judge
 
 SERVICES: Final = {"orders": "python", "web": "consul"}
 """The API with which each service registers."""
@@ -118,8 +119,8 @@ def _log_uniform(rng: Random, low: float, high: float) -> float:
     return math.exp(rng.uniform(math.log(low), math.log(high)))
 
 
-async def perform(deployment: Deployment, setup: Setup, steps: list[Step]) -> None:
-    """Start a deployment, and wait until all steps have ended."""
+async def perform(deployment: Deployment, setup: Setup, steps: list[Step]) -> list[Finding]:
+    """Start a deployment, wait until all steps have ended, and return the findings."""
     await deployment.start_cluster(engine=setup.engine, logins=setup.logins)
     for service, api in SERVICES.items():
         await deployment.deploy(service, replicas=setup.replicas[service], api=api)
@@ -130,16 +131,17 @@ async def perform(deployment: Deployment, setup: Setup, steps: list[Step]) -> No
         await advance(step.at_s)
         deployment.world.note(f"STEP {step}")
         if step.action in FAULTS:
-            await _inject(deployment, step)
+            await inject(deployment, step, ROLES[step.target](deployment))
         else:
             async with locks[step.target]:  # A team does not run two deploys of a service together.
                 await _operate(deployment, step)
 
     await asyncio.gather(*map(take, steps))
+    return await judge(deployment)
 
 
-async def _inject(deployment: Deployment, step: Step) -> None:
-    programs = ROLES[step.target](deployment)
+async def inject(deployment: Deployment, step: Step, programs: Sequence[Program]) -> None:
+    """Apply a step's fault to some programs, and wait until it has ended."""
     if step.action in PROCESS_FAULTS:
         programs = [
             p for p in programs if not any(map(deployment.is_down, deployment.neighbors([p])))

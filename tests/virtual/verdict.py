@@ -101,6 +101,11 @@ def _faults(deployment: Deployment, from_s: float, until_s: float) -> list[Fault
     return [f for f in deployment.faults if f.began_s <= until_s and from_s <= f.ended_s]
 
 
+def was_disturbed(deployment: Deployment, since_s: float) -> bool:
+    """Return True if a fault may have had an effect since some time."""
+    return bool(_faults(deployment, since_s - _RECOVERY_S, math.inf))
+
+
 def _failed_requests(deployment: Deployment) -> Iterator[Finding]:
     """Require that the operator's requests survive the loss of one other node."""
     for node, began_s, ended_s, error, needs_all in deployment.failed_requests:

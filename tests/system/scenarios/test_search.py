@@ -19,6 +19,15 @@ def test_generated_scenario_keeps_the_promises(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
+    "seed", [*range(1, 6), *(pytest.param(seed, marks=pytest.mark.prove) for seed in range(6, 301))]
+)
+def test_generated_deploys_keep_the_properties(seed: int) -> None:
+    result = search.run(seed, kind="deploys")
+
+    assert not result.unexplained, result.report()
+
+
+@pytest.mark.parametrize(
     "seed", [7, *(pytest.param(seed, marks=pytest.mark.prove) for seed in range(8, 27))]
 )
 @pytest.mark.skipif(sys.flags.hash_randomization, reason="needs PYTHONHASHSEED=0, as in make")
@@ -36,11 +45,11 @@ def test_failure_shrinks_to_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
 
     steps = [Step(0.1, "rotate the tokens"), Step(0.2, "apply"), Step(0.3, "scale", "orders", 2)]
     setup = Setup("raft", False, {"orders": 1, "web": 1})
-    monkeypatch.setattr(search, "generate", lambda _: (setup, steps))
+    monkeypatch.setattr("tests.virtual.steps.generate", lambda _: (setup, steps))
     monkeypatch.setattr(Deployment, "apply", crash_the_leader)
 
     report = search.shrink(search.run(5)).report()
 
     assert "STEP apply" in report
     assert "ZeroDivisionError" in report
-    assert report.endswith(" -m tests.virtual --seed 5 --steps 1")
+    assert report.endswith(" -m tests.virtual incidents --seed 5 --steps 1")
