@@ -72,6 +72,8 @@ class Progress:
         """The time for which the canary has had a healthy instance."""
         self._unhealthy_ms = 0
         """The time since the canary last had a healthy instance."""
+        self._old_instances_max = rollout.old_instances
+        """The most old instances so far. An autoscaler may add some beside the canary."""
         self._share, self._rising_until_ms = 0.0, 0
         """The canary's share in percent, and the time until which reports can span a rise."""
         self._check_failures, self._check_failure = 0, ""
@@ -139,8 +141,8 @@ class Progress:
         rule, rollout, plan = self._rule, self.rollout, self.rollout.plan
         if not rollout.has_failed and (ended := self._after_fault() or self._after_absence()):
             return ended
-        if (gone := self._gone_percent()) > rollout.limit:
-            return rule.with_rollout(limit=gone)
+        if (limit := self._limit()) != rollout.limit:
+            return rule.with_rollout(limit=limit)
         if rollout.state == "paused" or self._hold_left_ms() or self._obstacle():
             return None
         if (step := rollout.step + 1) < len(plan.steps):
@@ -165,6 +167,7 @@ class Progress:
         elapsed_ms = min(max(now_ms - self._decided_ms, 0), _TICK_MS_MAX)
         self._decided_ms = now_ms
         self.see(fleet)
+        self._old_instances_max = max(self._old_instances_max, self._old_instances())
         if self.is_healthy:
             self._healthy_ms += elapsed_ms
             self._unhealthy_ms = 0
@@ -178,11 +181,17 @@ class Progress:
         odds_min = share / (100 - share) if is_rising else 0
         self._witnesses.update((now_ms - self._began_ms) / 1000, odds_min)
 
-    def _gone_percent(self) -> float:
-        """Return the percentage of the old instances that has gone since the canary registered."""
-        initial, running = self.rollout.old_instances, self._fleet.running
-        left = sum(count for version, count in running.items() if self._rule.accepts(version))
-        return round(100 * (1 - left / initial), 2) if initial else 0
+    def _old_instances(self) -> int:
+        running = self._fleet.running
+        return sum(count for version, count in running.items() if self._rule.accepts(version))
+
+    def _limit(self) -> float:
+        """Return the step or, if larger, the percentage of the old instances that has gone."""
+        rollout, most = self.rollout, self._old_instances_max
+        gone = round(100 * (1 - self._old_instances() / most), 2) if most else 0
+        # A limit that fell while the canary runs would overload the first old instance of an undo.
+        is_running = rollout.version in self._fleet.running
+        return max(gone, rollout.limit if is_running else rollout.plan.steps[rollout.step])
 
     def _excess_restarts(self) -> float:
         """Return the restarts that the old version's do not explain, relative to their limit."""
