@@ -37,7 +37,7 @@ class Deploy(NamedTuple):
     at_s: float
     """The pause since the previous deploy."""
     kind: str
-    """Either "good" or "faulty" for a new version, or "back" for the version before the last one."""
+    """Either "good" or "faulty" for a new version, or "back" for the previous version."""
     style: str
     waits: bool
     has_traffic: bool
