@@ -88,3 +88,15 @@ async def test_undone_canary_starts_small_again(deployment: Deployment) -> None:
     await platform.deploy("good", timeout_s=5)
 
     assert platform.share_of("good") == pytest.approx(0.05, abs=0.01)
+
+
+async def test_undone_canary_is_not_rejected_for_an_eviction(deployment: Deployment) -> None:
+    platform = await Platform.start(deployment, replicas=1)
+    platform.consumer.is_idle = True
+    await platform.deploy("good", timeout_s=5)
+    await platform.evict(*platform.new)
+
+    await platform.deploy(FIRST_VERSION)
+    await advance(310)
+
+    assert (platform.rule.canary, platform.rule.rejected) == (None, ())

@@ -72,6 +72,8 @@ class Progress:
         """The time for which the canary has had a healthy instance."""
         self._unhealthy_ms = 0
         """The time since the canary last had a healthy instance."""
+        self._earlier_restarts = 0
+        """The canary's restarts before that time, which do not explain its absence."""
         self._old_instances_max = rollout.old_instances
         """The most old instances so far. An autoscaler may add some beside the canary."""
         self._share, self._rising_until_ms = 0.0, 0
@@ -170,7 +172,7 @@ class Progress:
         self._old_instances_max = max(self._old_instances_max, self._old_instances())
         if self.is_healthy:
             self._healthy_ms += elapsed_ms
-            self._unhealthy_ms = 0
+            self._unhealthy_ms, self._earlier_restarts = 0, self._restarts[0].count
         elif not fleet.running[self.rollout.version]:  # A suspect may only have lost the registry.
             self._unhealthy_ms += elapsed_ms
         share = fleet.shares(self._rule).get(self.rollout.version, 0)
@@ -261,7 +263,7 @@ class Progress:
         version, timeout_ms = self.rollout.version, self.rollout.plan.stall_timeout_ms
         if self._unhealthy_ms < timeout_ms:
             return None
-        if version not in self._fleet.running and not self._restarts[0].count:
+        if version not in self._fleet.running and self._restarts[0].count == self._earlier_restarts:
             why = f"Version {version} was stopped before its verdict."
             return in_state(self._rule, "canceled", why, self._decided_ms)
         return self._failed(
