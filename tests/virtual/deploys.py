@@ -49,6 +49,8 @@ class Platform:
         """The end of the new version's first step, unless an old pod goes earlier."""
         self._must_stop = False
         """Whether the current version is faulty, and can be compared with a good one."""
+        self._began_s, self._left_over_s = 0.0, -math.inf
+        """When the deploy began, and when ``_is_left_over`` was last true for a pod."""
         self._lock = asyncio.Lock()
         self._findings: dict[tuple[str, str], Finding] = {}
 
@@ -95,7 +97,7 @@ class Platform:
 
         With ``waits``, the platform stops an old pod only while all new ones are ready.
         """
-        began_s = self._world.elapsed_s
+        began_s = self._began_s = self._world.elapsed_s
         self._version, self._small_until_s, self._must_stop = version, 0, False
         until_s, is_done = began_s + timeout_s, False
         while not is_done and self._world.elapsed_s < until_s:
@@ -177,6 +179,17 @@ class Platform:
             for fault in self.deployment.faults
         )
 
+    def _is_left_over(self, pod: PythonProvider) -> bool:
+        """Return True if a fault has kept a pod from deregistering, and it has not expired yet."""
+        faults = self.deployment.faults
+        return (
+            pod not in self.pods
+            and any(
+                each.began_s < pod.removed_s and pod.stopping_s < each.ended_s for each in faults
+            )
+            and self.consumer.may_call(pod.registration.instance)
+        )
+
     def _first_start_s(self) -> float:
         pods = self.deployment.all_providers
         return min(each.added_s for each in pods if each.version == self._version)
@@ -189,13 +202,17 @@ class Platform:
         await advance(_PACE_S)
         now_s, serving = self._world.elapsed_s, self._serving()
         self._fewest = max(1, min(self._fewest, len(serving)))
+        if any(map(self._is_left_over, self.deployment.all_providers)):
+            self._left_over_s = now_s
         if was_disturbed(self.deployment, now_s):
             return
+        is_stale = self._left_over_s >= self._began_s
+        limit = "a pod that stopped during an outage is still listed" if is_stale else ""
         shares = self.consumer.shares(SERVICE)
         if set(shares) != {each.address for each in serving}:
-            self._find("wrong instances", f"the shares are {shares} for {serving}", now_s)
+            self._find("wrong instances", f"the shares are {shares} for {serving}", now_s, limit)
         if max(shares.values(), default=0) > 1 / self._fewest + _TOLERANCE:
-            self._find("overload", f"the shares {shares} exceed 1/{self._fewest}", now_s)
+            self._find("overload", f"the shares {shares} exceed 1/{self._fewest}", now_s, limit)
         share = sum(shares.get(each.address, 0) for each in self.new)
         if now_s < self._small_until_s and share > _PLAN.steps[0] / 100 + _TOLERANCE:
             since_s = self._first_start_s()
