@@ -260,3 +260,9 @@ def test_canary_that_is_deployed_again_gets_the_full_time_to_start() -> None:
     run.until(200).launch(NEW, 1, start_s=200)
 
     assert run.outcome() == "completed"
+
+
+def test_short_holds_leave_time_to_prove_a_fault() -> None:
+    run = Run(replace(FAILING, has_hook=True), HOOKED, SILENT, two_steps(3))
+
+    assert run.outcome() == "rolled_back"

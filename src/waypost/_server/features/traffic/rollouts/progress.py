@@ -36,6 +36,8 @@ RESTARTED_SHARE_MAX: Final = 0.25
 """The restarts per instance that fail a large fleet, which always has some restarts."""
 CHECK_FAILURES_MAX: Final = 3
 """The consecutive failures of the external check that fail a version. One can be a timeout."""
+_PROOF_MS: Final = 30_000
+"""The time in which a clear fault is proved. The providers need four reports, 5 s apart."""
 _TICK_MS_MAX: Final = 3_000
 """The most time that one decision accounts for. In a longer gap, the node has observed nothing."""
 _HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000) + _TICK_MS_MAX
@@ -235,6 +237,9 @@ class Progress:
         # The holds are too short for three crashes of a version that crashes once a minute.
         if self._excess_restarts() >= 1 / RESTARTS_MAX and self._healthy_ms < 2 * plan.end_of(step):
             return f"An instance of version {version} has restarted, which doubles the holds."
+        is_suspected = self._new.merged().errors or self._witnesses.has_doubt
+        if is_suspected and self._healthy_ms < _PROOF_MS:
+            return f"Version {version} may be worse, and the holds were too short to tell."
         return self._missing_evidence() if self._healthy_ms < plan.deadline_ms else ""
 
     # Verdicts
