@@ -25,7 +25,7 @@ from waypost import Registration
 SCREENS = {"desktop": (1400, 900, "dark"), "phone": (390, 800, "light")}
 DOCS_VIEWS = ("service?service=orders", "overview", "dependencies", "cluster")
 """The service comes first, because its picture has to show the rollout before it completes."""
-DOCS_SIZE = {"width": 1400, "height": 680}
+DOCS_SIZE = {"width": 1400, "height": 790}
 
 
 async def declare(cluster: ClusterProcesses, http: httpx2.AsyncClient) -> None:
@@ -45,7 +45,7 @@ async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
 
     async def roll_out(version: str, numbers: range, service: Service) -> list[Registration]:
         added = [await shop.add("orders", number, service, version) for number in numbers]
-        plan = {"version": version, "steps": [5, 25, 50, 100], "hold_ms": round(seconds * 170)}
+        plan = {"version": version, "hold_ms": round(seconds * 170)}
         (await http.put("rollouts/orders", json=plan)).raise_for_status()
         return added
 
@@ -66,9 +66,9 @@ async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
     for instance in faulty:
         await instance.deregister()
     await asyncio.sleep(seconds * 0.1)
-    await roll_out("2.16", range(7, 9), SHOP["orders"]._replace(latency_ms=12))
+    await roll_out("2.16", range(7, 11), SHOP["orders"]._replace(latency_ms=12))
     await wait_for_rollout(lambda rollout: rollout["step"] >= 2, "the third step")
-    await asyncio.sleep(seconds * 0.08)  # About half of the last step before 100%.
+    await asyncio.sleep(seconds * 0.08)  # About half of the last step.
 
 
 def photograph(url: str, folder: Path, only: str) -> None:

@@ -12,9 +12,7 @@ from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server, server_in_thread
 from tests.support.waiting import TIMEOUT_S
 from tests.system.console.shop import Service, Shop
-from waypost._protocol.commands import SetRouting
-from waypost._protocol.rollout_plan import LAST_HELD_SHARE, RolloutPlan
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.tally import Tally
 from waypost._server.features.traffic.reports import Traffic
 from waypost.testing._registry import TemporaryRegistry
@@ -45,20 +43,23 @@ def operate_split_and_rollout(page: Page) -> None:
     expect(split.locator("tr", has_text="2.14")).to_contain_text("100%")
     expect(page.locator("tr", has_text="2.14 = 100%")).to_be_visible()
 
-    act(page, "Start rollout", {"New version": "2.16", "Steps": "10, 100"})
-    expect(rollout).to_contain_text(re.compile(r"2\.16 running.*2\.14 \(old\).*2\.16 \(new\)"))
+    act(page, "Start rollout", {"New version": "2.16", "Steps": "10, 50"})
+    expect(rollout).to_contain_text(re.compile(r"2\.16 running.*Old versions.*2\.16 \(new\)"))
+    expect(split.locator("tr", has_text="2.16")).to_contain_text("10%")
+    expect(split.locator(".reasons")).to_contain_text(re.compile(r"2\.16 canary\s*Step 1"))
     expect(split.get_by_role("button")).to_have_count(0)
     assert faults_of(page) == []
     for action, state in (("Pause", "paused"), ("Resume", "running"), ("Abort", "aborted")):
         act(page, action)
         expect(rollout.locator(".badge")).to_have_text(state)
 
-    act(page, "Start rollout", {"New version": "2.15", "Steps": "30, 100"})
+    act(page, "Start rollout", {"New version": "2.15", "Steps": "30, 50"})
     expect(rollout.locator(".badge")).to_have_text("rolled back", timeout=2 * TIMEOUT_S * 1000)
     expect(rollout.locator(".verdict.rolled_back")).to_contain_text(
         re.compile("fails more often.*Compared")
     )
     expect(rollout).to_contain_text("Decided by")
+    expect(split.locator(".reasons")).to_contain_text("2.15 rejected")
     expect(page.locator("tr", has_text="fails more often")).to_contain_text("Decided by")
 
 
@@ -99,9 +100,6 @@ def browse(url: str) -> None:
         expect(rows.last).to_contain_text(re.compile("web.*no reports"))
         page.get_by_role("button", name="Req/s").click()
         expect(rows.first).to_contain_text(re.compile("orders.*rolled back"))
-        rows.first.get_by_role("link").click()
-        act(page, "Remove split")
-        expect(page.locator("section.split")).to_contain_text("There is no split")
         page.goto(f"{url}#/dependencies")
         expect(page.locator(".graph .route.bad", has_text="broken")).to_contain_text("% err")
 
@@ -200,25 +198,6 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
     asyncio.run(run())
 
 
-def test_split_without_shares_is_explained() -> None:
-    def look(url: str) -> None:
-        with chromium() as page:
-            page.goto(f"{url}#/service?service=orders")
-            split = page.locator("section.split")
-            expect(split).to_contain_text("all versions except those with 0%")
-            expect(split.locator("tr", has_text="bad")).to_contain_text("0%")
-            expect(split.locator("tr", has_text="good")).not_to_contain_text("0%")
-
-    async def run() -> None:
-        async with running_server() as server:
-            for version in ("good", "bad"):
-                await server.register("orders", version, host="127.1.0.1", version=version)
-            await server.registry.write([SetRouting("orders", RoutingRule({"bad": 0}))])
-            await asyncio.to_thread(look, f"http://{server.http_address}/")
-
-    asyncio.run(run())
-
-
 def test_service_page_handles_odd_names_and_stale_data(
     waypost_registry: TemporaryRegistry,
 ) -> None:
@@ -234,6 +213,8 @@ def test_service_page_handles_odd_names_and_stale_data(
         expect(page.locator("section.split tr", has_text=markup)).to_contain_text("70%")
         expect(page.locator("section.split tr", has_text="no version")).to_contain_text("10%")
         expect(page.locator("img")).to_have_count(0)
+        act(page, "Remove split")
+        expect(page.locator("section.split tr", has_text=markup)).to_contain_text("33.33%")
 
         page.route("**/releases/**", lambda route: route.fulfill(body="truncated"))
         expect(page.locator("#alarm")).to_contain_text("This page is out of date")
@@ -246,29 +227,43 @@ def start_with_options(page: Page) -> None:
     rollout, defaults = page.locator(".rollout"), RolloutPlan()
     page.locator("main").get_by_role("button", name="Start rollout").click()
     page.get_by_text("More options").click()
-    for name in ("hold_ms", "max_error_increase", "max_slowdown", "warm_up_ms", "stall_timeout_ms"):
+    durations = "hold_ms", "warm_up_ms", "stall_timeout_ms", "deadline_ms"
+    for name in (*durations, "max_error_increase", "max_slowdown"):
         default = getattr(defaults, name) / (1000 if name.endswith("_ms") else 1)
         expect(page.locator(f"[name={name}]")).to_have_attribute("placeholder", f"{default:g}")
     fields = {"New version": "2.17", "Stall": "3600", "Deadline": "36000", "Witnesses": "web, @k8s"}
     for label, text in fields.items():
         page.get_by_label(label).fill(text)
     page.get_by_label("Only pause").check()
+    page.get_by_label("not measured").check()
     assert faults_of(page) == []
     page.locator("dialog").get_by_role("button", name="Start rollout").click()
 
     expect(rollout.locator(".badge")).to_have_text("waiting")
-    expect(rollout.locator(".steps")).to_have_text(f"1%10%50%{LAST_HELD_SHARE:g}% → 100%")
+    expect(rollout.locator(".steps")).to_have_text("5%25%50%")
     expect(rollout).to_contain_text(
-        re.compile(r"no healthy instance.*Deadline in 10 h.*only pauses.*witnesses: web, @k8s")
+        re.compile(r"has not registered.*only pauses.*witnesses: web, @k8s")
     )
-    expect(page.locator("tr", has_text="waiting for healthy")).to_contain_text("web, @k8s")
+    expect(page.locator("tr", has_text="waiting for its first")).to_contain_text("web, @k8s")
 
 
-def test_rollout_starts_without_a_split_and_waits_for_instances(
-    waypost_registry: TemporaryRegistry,
-) -> None:
-    url = f"http://{waypost_registry.http_address}/"
-    with waypost.connect() as registry, chromium() as page:
+def test_version_without_evidence_does_not_look_passed() -> None:
+    with (
+        server_in_thread() as node,
+        waypost.connect(node.server.native_address, cache_dir=None) as registry,
+        chromium() as page,
+    ):
+        url = f"http://{node.server.http_address}/"
         registry.register("orders", port=1, version="2.14")
         page.goto(f"{url}#/service?service=orders")
         start_with_options(page)
+        assert registry.rollout("orders").require_evidence
+        act(page, "Promote")
+        expect(page.locator(".rollout .badge")).to_have_text("promoted")
+
+        registry.register("orders", port=2, version="2.18")
+        registry.start_rollout("orders", "2.18", steps=[50], hold=0)
+        expect(page.locator(".rollout .badge")).to_have_text("not measured")
+        expect(page.locator(".rollout :is(.good, .passed)")).to_have_count(0)
+        page.goto(url)
+        expect(page.locator(".services .badge")).to_have_text("not measured")

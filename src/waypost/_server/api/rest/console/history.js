@@ -3,7 +3,7 @@
 import { get, namespace, NO_NAMESPACE } from "./api.js";
 import { h } from "./dom.js";
 import { addressOf, badge, cursorPager, field, instanceLink, paged, serviceLink, stateBadge, table, time } from "./parts.js";
-import { splitText, witnessTexts } from "./split.js";
+import { phaseOf, splitText, witnessTexts } from "./split.js";
 import { stateWord, t } from "./words.js";
 
 const COMPARED = ["health", "host", "port", "weight", "zone", "version", "tags", "meta", "incarnation"];
@@ -48,14 +48,13 @@ export function changeTable(changes, showsService = true) {
       : t("the registry", "注册中心");
     if (split) {
       const { rollout } = split;
-      const witnesses = rollout && !rollout.is_adjusted ? witnessTexts({ ...rollout.plan, ...rollout }) : [];
+      const witnesses = rollout ? witnessTexts({ ...rollout.plan, ...rollout }) : [];
       return [
         time(change.time_ms),
         showsService ? serviceLink(split.service) : h("span.soft", t("all", "全部")),
         [
-          badge(change.event === "running" ? "split" : change.event),
-          [splitText(split), change.why].filter(Boolean).join("; "),
-          rollout?.warning && h("div.warn", rollout.warning),
+          badge(rollout ? phaseOf(rollout) : "split"),
+          change.why || splitText(split),
           witnesses.length > 0 && h("div.soft", witnesses.join(" · ")),
         ],
         h("span.soft", who),

@@ -22,7 +22,7 @@ import {
   toneOf,
 } from "./parts.js";
 import { sitesCard } from "./site.js";
-import { isWaiting, splitText } from "./split.js";
+import { phaseOf, splitText } from "./split.js";
 import { t } from "./words.js";
 
 export const title = () => t("Overview", "概览");
@@ -147,14 +147,9 @@ function errorNote(traffic) {
 
 function splitNote(split) {
   const { shares, rollout } = split;
-  if (!rollout) return [badge("split"), h("span.soft", `${splitText(split)} `)];
-  const { state, version } = rollout;
-  const share = shares[version];
-  if ((state === "completed" && share === 100) || !Object.values(shares).some(Boolean)) return null;
-  return [
-    badge(isWaiting(rollout) ? "waiting" : state),
-    h("span.soft", `${t("rollout of", "发布")} ${version}${share ? t(` at ${share}%`, `，${share}%`) : ""} `),
-  ];
+  if (Object.keys(shares).length) return [badge("split"), h("span.soft", `${splitText(split)} `)];
+  if (["passed", "promoted"].includes(rollout.label)) return null;
+  return [badge(phaseOf(rollout)), h("span.soft", `${t("rollout of", "发布")} ${rollout.version} `)];
 }
 
 function instanceNote({ service, state, by_health }, failure) {

@@ -48,7 +48,7 @@ export async function show({ service, at, before, minutes = "15", ...others }) {
     pageOfChanges({ service, before }),
     !at && spillOverCard(service),
   ]);
-  const versions = versionsOf(now.instances, traffic, split);
+  const versions = versionsOf(now, traffic, split);
   const versionTone = (name) => versions.find((each) => each.name === name)?.tone ?? "soft";
   const [rollout, consumers] = [await rolloutCard(split), consumerCard(traffic)];
   return [
@@ -143,11 +143,12 @@ function healthTile(health, traffic) {
 }
 
 /** Returns every version that has instances, traffic or a share, in ascending order. */
-function versionsOf(instances, traffic, { shares }) {
+function versionsOf({ instances, details }, traffic, { shares }) {
   const names = new Set([...[...instances, ...traffic.versions].map((each) => each.version), ...Object.keys(shares)]);
   return [...names].sort(inOrder).map((name, at) => {
     const own = instances.filter((each) => each.version === name);
     return {
+      ...details.versions.find((each) => each.version === name),
       name,
       tone: `version-${at % COLORS}`,
       instances: own.length,

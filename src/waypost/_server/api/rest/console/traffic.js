@@ -19,7 +19,7 @@ import {
   statusesText,
 } from "./figures.js";
 import { card, choice, paged, table, tile } from "./parts.js";
-import { splitText, versionText } from "./split.js";
+import { phaseOf, splitText, versionText } from "./split.js";
 import { stateWord, t, timeText } from "./words.js";
 
 const MINUTES = ["5", "15", "60"];
@@ -106,7 +106,7 @@ export async function charts(traffic, releases, minutes, toneOf) {
     ),
     h(
       "small",
-      marks.length > 0 && t("Dashed lines mark deployments and changes to the split. ", "虚线表示部署和分流变更。"),
+      marks.length > 0 && t("Dashed lines mark deployments, rollouts and splits. ", "虚线表示部署、发布和分流。"),
       known * step_ms < minutes * 60000 &&
         t(`This node has collected reports since its start at ${since}.`, `此节点自 ${since} 启动后开始收集上报。`),
     ),
@@ -120,13 +120,13 @@ function marksOf({ deployments, splits }, toneOf) {
     label: t(`${version} deployed`, `部署 ${version}`),
     text: t(`first instance of ${version}`, `${version} 的首个实例`),
   });
-  const change = ({ time_ms, split, event }) => {
-    const isStep = ["waiting", "running", "returning"].includes(event);
+  const change = ({ time_ms, split, why }) => {
+    const phase = split.rollout ? phaseOf(split.rollout) : "split";
     return {
       time: time_ms / 1000,
-      tone: isStep || ["split", "cleanup", "held"].includes(event) ? "soft" : event,
-      label: isStep ? `${split.shares[split.rollout.version]}%` : stateWord(event),
-      text: splitText(split),
+      tone: ["split", "waiting", "running"].includes(phase) ? "soft" : phase,
+      label: phase === "running" ? `≤${split.rollout.limit}%` : stateWord(phase),
+      text: why || splitText(split),
     };
   };
   return [...deployments.map(deployment), ...splits.map(change)].sort((a, b) => a.time - b.time);
