@@ -28,6 +28,7 @@ pytestmark = [
 
 ROLLED_BACK = 5
 """The exit code of a rollout that was rolled back."""
+PLAN = "--steps 25,50 --hold 30s"
 FOLLOWS_FAULTY_VERSION = re.compile("rollout (payments --to 2.0|status storefront --wait)")
 
 
@@ -65,7 +66,6 @@ class Shell(Process):
         output, code = self._wait_for(r"(?s)(.*)\[exit (\d+)\]\n", start).groups()
         is_faulty = FOLLOWS_FAULTY_VERSION.search(command)
         assert int(code) == (ROLLED_BACK if is_faulty else 0), f"{command}\n{output}"
-        # A rollout that measures nothing is rolled back too.
         assert not is_faulty or "fails more often" in output, output
         if "uvicorn" in command:
             outcome = self._wait_for("Waypost registered|could not be registered|Error", start)
@@ -128,7 +128,8 @@ def test_tutorial_loses_no_order(shop: Path, terminal: Shell) -> None:
     assert len(json.loads(output["waypost cluster status"])["members"]) == 3
     orders = [text for command, text in output.items() if command.startswith("curl")]
     assert [json.loads(text)["cents"] for text in orders] == [450, 225]
-    assert '"state":"completed"' in output["waypost rollout status catalog --wait"]
+    assert '"label":"passed"' in output["waypost rollout status catalog --wait"]
+    assert '"label":"passed"' in output[f"waypost rollout payments --to 2.1 {PLAN}"]
     assert "connection lost" in output["waypost history catalog"]
     assert re.search(r"Orders: \d{3,} placed, 0 failed", output["shop status"])
     assert "receipts-1" in output["shop status"]
@@ -149,7 +150,7 @@ def test_added_service_is_called_through_a_canary(terminal: Shell) -> None:
     output = terminal.follow(canary)
 
     progress = output["waypost rollout quotes --to 1.1 --steps 25,50,100 --hold 10s"]
-    assert '"state":"completed"' in progress
+    assert '"label":"passed"' in progress
     assert '"consumer":"shopper"' in terminal.run("waypost top quotes")
     terminal.run("while waypost resolve quotes --version 1.0 --health any; do sleep 1; done")
     # The script exits at its first failed call.
@@ -177,6 +178,7 @@ def test_storefront_is_rolled_out_behind_a_gateway(terminal: Shell, traefik: Pat
 
     output = terminal.follow((ROOT / "docs/tutorials/gateway.md").read_text())
 
+    assert '"label":"passed"' in output[f"waypost rollout storefront --to 2.1 {PLAN}"]
     top = json.loads(output["waypost top storefront"])
     assert set(top["current"]["sources"]) >= {"log", "provider"}
     placed, failed = map(int, re.findall(r"(\d+) placed, (\d+) failed", output["shop status"])[0])
