@@ -32,10 +32,10 @@ def described() -> dict[str, Any]:
         {"properties": {"why": {"const": ""}}},
         {"properties": {"enabled": {"const": False}}, "required": ["enabled"]},
     ]
-    # Steps must increase, a deadline must exceed the holds, and webhooks resemble check targets.
+    # Steps must increase, and webhooks resemble check targets.
     plan = schema["components"]["schemas"]["RolloutBody"]["properties"]
     plan["steps"]["enum"] = [[1e-9], [1, 10, 50, 100], list(range(1, RULE_ITEMS_MAX + 1))]
-    del plan["steps"]["default"], plan["deadline_ms"], plan["check_url"], plan["notify_url"]
+    del plan["steps"]["default"], plan["check_url"], plan["notify_url"]
     # Traefik's parent routers must be as many as the services.
     omitted = {"services": "site", "services/{service}": "site", "traefik": "parent"}
     for path, name in omitted.items():

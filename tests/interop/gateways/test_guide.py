@@ -166,7 +166,7 @@ def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> N
     report = setup.gateway if gateway == "envoy" else setup.start_report()
 
     with setup.load():
-        # No provider reports, so the gateway's good calls count only if it has reported before.
+        # The gateway is a witness only if it has reported before the rollout.
         poll_until(lambda: json.loads(setup.cluster.run("top", "orders"))["current"], "a report")
         setup.cluster.run("rollout", "orders", "--to", "2", "--steps", "10,100", "--no-wait")
         poll_until(
@@ -174,7 +174,6 @@ def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> N
             lambda: f"the version is rolled back: {setup.rollout()} {report}",
             timeout_s=60,
         )
-    # A rollout that measures nothing is rolled back too.
     assert {"errors": "fails more often", "latency": "is slower"}[fault] in setup.rollout()["why"]
     setup.wait_for_only("1")
     assert "waypost: Ignored" not in report.err

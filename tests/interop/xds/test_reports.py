@@ -63,6 +63,8 @@ def start_versions(cluster: SecuredCluster, kind: str) -> tuple[Provider, Provid
     else:
         caller = cluster.enter_context(cluster.grpc_client(kind, "orders"))
     poll_until(lambda: caller.call(5) == {"old": 5}, caller.log)
+    # The client is a witness only if it has reported before the rollout.
+    poll_until(lambda: caller.call(5) and traffic_of(cluster)["current"], caller.log)
     return old, new, caller
 
 
@@ -122,14 +124,12 @@ def test_version_that_is_five_times_slower_is_rolled_back(cluster: SecuredCluste
 
 
 @pytest.mark.parametrize("kind", ["grpcio", "envoy"])
-def test_good_version_is_promoted(cluster: SecuredCluster, kind: str) -> None:
+def test_good_version_passes(cluster: SecuredCluster, kind: str) -> None:
     _, _, caller = start_versions(cluster, kind)
-    # No provider reports, so the client's good calls count only if it has reported before.
-    poll_until(lambda: caller.call(5) and traffic_of(cluster)["current"], caller.log)
 
-    status = roll_out(cluster, caller, "--hold", "5s")
+    status = roll_out(cluster, caller, "--hold", "5s", "--deadline", "5m")
 
-    assert status["state"] == "completed"
+    assert status["label"] == "passed"
     compared, _, unseen = status["why"].partition("Not seen:")
     assert "latency" in (compared if kind == "envoy" else unseen)
 

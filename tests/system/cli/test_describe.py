@@ -130,7 +130,7 @@ def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path
     screen = cli.show("describe", "orders", server=reader).out
     for text in "minimum is 3", "source: shop", "fix-42, 1 of 1", "may not see the checks", "o1":
         assert text in screen
-    assert "1 in a version whose share is 0%" in screen
+    assert "The split gives it 0%." in screen
     assert "Did you mean 'orders'?" in cli.run("rollout", "status", "order", server=admin).err
     assert cli.run("describe", "mail", server=reader).code == 4
     assert cli.run("describe", "unknown", server=admin).code == 1

@@ -34,7 +34,7 @@ drain: --deadline
 override remove: --weight --maintenance --meta
 override set: --weight --maintenance --meta
 split: --remove
-rollout start: --to --steps --hold --instances --max-error-increase --max-slowdown --warm-up
+rollout start: --to --steps --hold --require-evidence --max-error-increase --max-slowdown --warm-up
     --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
 rollout status: --wait
 diff: --prune --source --take-over

@@ -11,8 +11,10 @@ from waypost import RolloutPlan
 from waypost._client.blocking import BlockingRegistry
 
 _numbers = itertools.count()
-PATIENT = "--stall-timeout", "1h"
-"""The options for a rollout that does not end by itself, although nothing reports traffic."""
+PATIENT = "--hold", "1h"
+"""The options for a rollout that does not end by itself."""
+IMMEDIATE = "--steps", "50", "--hold", "0"
+"""The options for a rollout that ends at the node's next decision."""
 
 
 @pytest.fixture
@@ -28,23 +30,15 @@ def start(cli: Cli, server: str, name: str, *more: str) -> Result:
     return cli.run("rollout", name, "--to", "3", "--no-wait", *PATIENT, *more, server=server)
 
 
-def test_old_versions_keep_their_proportions(cli: Cli, server: str, name: str) -> None:
-    assert start(cli, server, name, "--steps", "20,100").json["shares"] == {
-        "1": 60,
-        "2": 20,
-        "3": 20,
-    }
-
-
-def test_abort_restores_the_split(cli: Cli, server: str, name: str) -> None:
+def test_rollout_replaces_the_split(cli: Cli, server: str, name: str) -> None:
     cli.run("split", name, "1=40", "2=60", server=server)
-    start(cli, server, name)
 
+    assert start(cli, server, name, "--steps", "4").json["shares"] == {"1": 72, "2": 24, "3": 4}
     assert cli.run("split", name, "3=100", server=server).code == 4
     assert cli.run("rollout", "abort", name, server=server).code == 0
 
     status = cli.run("rollout", "status", name, server=server)
-    assert (status.code, status.json["shares"]) == (5, {"1": 40, "2": 60, "3": 0})
+    assert (status.code, status.json["shares"]) == (5, {"1": 75, "2": 25, "3": 0})
 
 
 def test_every_action_may_be_repeated(cli: Cli, server: str, name: str) -> None:
@@ -59,31 +53,73 @@ def test_every_action_may_be_repeated(cli: Cli, server: str, name: str) -> None:
     assert start(cli, server, name).json["started_ms"] > first["started_ms"]
 
 
-def test_only_one_rollout_runs_at_a_time(cli: Cli, server: str, name: str) -> None:
+@pytest.mark.parametrize("before", ["status", "abort"])
+def test_promote_accepts_a_canary_or_a_rejected_version(
+    cli: Cli, server: str, name: str, before: str
+) -> None:
+    start(cli, server, name)
+    cli.run("rollout", before, name, server=server)
+
+    assert "completed (promoted)" in cli.show("rollout", "promote", name, server=server).out
+
+    status = cli.run("rollout", "status", name, server=server)
+    assert (status.code, status.json["shares"]["3"]) == (0, 20)
+
+
+def test_promote_takes_another_version_only_between_rollouts(
+    cli: Cli, server: str, name: str
+) -> None:
+    assert cli.run("rollout", "promote", name, server=server).code == 1
+    assert cli.run("rollout", "promote", name, "4", server=server).json["version"] == "4"
     start(cli, server, name)
 
-    other = start(cli, server, name, "--to", "2")
+    other = cli.run("rollout", "promote", name, "5", server=server)
 
-    assert (other.code, "already in progress" in other.err) == (4, True)
+    assert (other.code, "Version 3 is being rolled out" in other.err) == (4, True)
 
 
-@pytest.mark.parametrize("steps", ["100", "0,50", "10,10", "50,10", "10,101", "nan", "", "a"])
+def test_canary_without_calls_is_not_measured(cli: Cli, server: str, name: str) -> None:
+    result = cli.run("rollout", name, "--to", "3", *IMMEDIATE, server=server)
+
+    assert (result.code, "completed (not measured). Only 0" in result.err) == (0, True)
+    for command in ("rollout", "status"), ("describe",), ("history",):
+        shown = cli.show(*command, name, server=server).out
+        assert ("not measured" in shown, "passed" in shown) == (True, False), shown
+
+
+def test_describe_gives_the_reason_for_each_share(
+    cli: Cli, server: str, name: str, registry: BlockingRegistry
+) -> None:
+    registry.start_rollout(name, "2")
+    registry.abort_rollout(name)
+    start(cli, server, name)
+
+    shown = " ".join(cli.show("describe", name, server=server).out.split())
+    versions = cli.run("describe", name, server=server).json["versions"]
+
+    assert "1: accepted, 3 healthy, 95% of the calls. It gets the calls that the canary" in shown
+    assert "2: rejected, 1 healthy, 0% of the calls. A rejected version gets calls only" in shown
+    assert "3: canary, 1 healthy, 5% of the calls. Step 1 of its rollout allows 5%." in shown
+    assert [each["verdict"] for each in versions] == ["accepted", "rejected", "canary"]
+
+
+@pytest.mark.parametrize("steps", ["0,50", "10,10", "50,10", "10,101", "nan", "", "a"])
 def test_invalid_steps_are_rejected(cli: Cli, server: str, name: str, steps: str) -> None:
     assert start(cli, server, name, "--steps", steps).code == 64
 
 
 def test_options_become_the_plan(cli: Cli, server: str, name: str) -> None:
     options = (
-        "--hold 3s --instances 2 --max-error-increase 2% --max-slowdown 1.5x --warm-up 1m "
-        "--deadline 2h --on-failure pause --witness ann --witness @ci"
+        "--stall-timeout 3s --max-error-increase 2% --max-slowdown 1.5x --warm-up 1m "
+        "--deadline 2h --on-failure pause --witness ann --witness @ci --require-evidence"
     )
     expected = {
-        "hold_ms": 3_000,
-        "instances": 2,
+        "hold_ms": 3_600_000,
+        "require_evidence": True,
         "max_error_increase": 2,
         "max_slowdown": 1.5,
         "warm_up_ms": 60_000,
-        "stall_timeout_ms": 3_600_000,
+        "stall_timeout_ms": 3_000,
         "deadline_ms": 7_200_000,
         "on_failure": "pause",
         "witnesses": ["ann", "@ci"],
@@ -105,15 +141,13 @@ def test_defaults_are_those_of_the_plan(cli: Cli, server: str, name: str) -> Non
     ("option", "value"),
     [
         ("--hold", "31d"),
-        ("--instances", "2000000"),
         ("--max-error-increase", "0%"),
         ("--max-error-increase", "nan"),
         ("--max-slowdown", "0.5x"),
         ("--max-slowdown", "50%"),
         ("--warm-up", "31d"),
         ("--stall-timeout", "0"),
-        ("--deadline", "0"),
-        ("--deadline", "1m"),
+        ("--deadline", "31d"),
         ("--witness", ""),
         ("--to", ""),
     ],
@@ -135,14 +169,9 @@ def test_webhook_from_the_environment_stays_secret(cli: Cli, server: str, name: 
     assert "secret" not in started.err + cli.run("rollout", "list", server=server).out
 
 
-def test_start_says_how_many_instances_are_needed(cli: Cli, server: str, name: str) -> None:
-    started = start(cli, server, name, "--steps", "50,100")
-    shown = cli.show("rollout", "status", name, server=server).out
-
-    assert (started.json["instances_needed"], started.json["shares"]["3"]) == (2, 0)
-    assert "needs 2 healthy instances" in started.err
-    assert "[not begun] > 50% > 100% (held at 95%)" in shown
-    assert "[not begun] > 50%" in cli.show("rollout", "abort", name, server=server).out
+def test_start_says_that_the_version_is_missing(cli: Cli, server: str, name: str) -> None:
+    assert "Version 4 has not registered" in start(cli, server, name, "--to", "4").err
+    assert "[not begun] > 5% > 25%" in cli.show("rollout", "status", name, server=server).out
 
 
 def test_list_begins_with_the_active_rollouts(
@@ -165,31 +194,32 @@ def test_list_begins_with_the_active_rollouts(
 def test_follower_warns_once_and_waits_through_a_pause(cli: Cli, server: str, name: str) -> None:
     options = "--witness", "ann", *PATIENT
     with cli.start("rollout", name, "--to", "3", *options, server=server) as follower:
-        follower.wait_for_stderr("No consumer or provider reports traffic")
+        follower.wait_for_stderr("No calls from the witness")
         cli.run("rollout", "pause", name, server=server)
-        follower.wait_for_stderr("Otherwise it is rolled back in")
+        follower.wait_for_stderr("An operator paused")
         cli.run("rollout", "abort", name, server=server)
 
         result = follower.wait()
 
-    assert (result.code, result.err.count("No consumer or provider reports")) == (5, 1)
+    assert (result.code, result.err.count("No calls from the witness")) == (5, 1)
 
 
-def test_follower_exits_at_a_pause_without_a_deadline(cli: Cli, server: str, name: str) -> None:
-    options = "--on-failure", "pause", "--stall-timeout", "1s"
+def test_follower_exits_when_a_fault_pauses(cli: Cli, server: str, name: str) -> None:
+    options = "--on-failure", "pause", "--require-evidence", *IMMEDIATE
 
-    result = cli.run("rollout", name, "--to", "4", *options, server=server)
+    result = cli.run("rollout", name, "--to", "3", *options, server=server)
 
     assert (result.code, f"'waypost rollout resume {name}'" in result.err) == (6, True)
 
 
-def test_abort_warns_of_a_shrunken_old_version(
+def test_abort_warns_if_no_old_instance_is_left(
     cli: Cli, server: str, name: str, registry: BlockingRegistry
 ) -> None:
     start(cli, server, name)
-    registry.deregister(name, "i0")
+    for at in range(4):
+        registry.deregister(name, f"i{at}")
 
-    assert "has shrunk from 4 to 3" in cli.run("rollout", "abort", name, server=server).err
+    assert "rejected, but gets calls" in cli.run("rollout", "abort", name, server=server).err
 
 
 def test_action_after_the_service_shows_the_right_order(cli: Cli, server: str) -> None:
@@ -198,28 +228,9 @@ def test_action_after_the_service_shows_the_right_order(cli: Cli, server: str) -
     assert (result.code, "'waypost rollout abort orders'" in result.err) == (64, True)
 
 
-def test_rollout_needs_an_old_version(cli: Cli, server: str) -> None:
-    result = start(cli, server, "absent")
-
-    assert (result.code, "nothing to compare" in result.err) == (4, True)
-    assert cli.run("rollout", "status", "absent", server=server).code == 1
-
-
-def test_current_version_does_not_report_the_rollout_of_another(
-    cli: Cli, server: str, name: str
-) -> None:
-    cli.run("split", name, "1=100", server=server)
-    start(cli, server, name)
-    cli.run("rollout", "abort", name, server=server)
-
-    result = start(cli, server, name, "--to", "1")
-
-    assert (result.code, "nothing to compare" in result.err) == (4, True)
-
-
 def test_follower_reports_an_abort_with_its_exit_code(cli: Cli, server: str, name: str) -> None:
     with cli.start("rollout", name, "--to", "4", *PATIENT, server=server) as follower:
-        follower.wait_for_stdout("4 has no healthy instance")
+        follower.wait_for_stdout("4 has not registered")
         cli.run("rollout", "abort", name, server=server)
 
         result = follower.wait()
@@ -235,4 +246,4 @@ def test_rollout_outlives_its_command(cli: Cli, server: str, name: str) -> None:
 
     shown = cli.show("rollout", "status", name, server=server)
 
-    assert (shown.code, "running" in shown.out, "[1%]" in shown.out) == (0, True, True)
+    assert (shown.code, "running" in shown.out, "[5%]" in shown.out) == (0, True, True)

@@ -1,16 +1,11 @@
 """Tests for ``waypost split``, and for the splits in ``waypost history``."""
 
-import asyncio
 import json
-from functools import partial
 
 import pytest
 
-from tests.support.nodes import running_server
 from tests.support.processes import Cli
 from waypost._client.blocking import BlockingRegistry
-from waypost._protocol.commands import SetRouting
-from waypost._protocol.routing import RoutingRule
 
 
 def test_split_is_set_shown_listed_and_removed(
@@ -34,24 +29,6 @@ def test_split_is_set_shown_listed_and_removed(
     assert registry.splits("orders").splits == []
 
 
-async def test_split_without_shares_is_explained(cli: Cli) -> None:
-    async with running_server() as node:
-        for version in ("1", "2"):
-            await node.register("orders", version, version=version)
-        await node.registry.write([SetRouting("orders", RoutingRule({"2": 0}))])
-        show = partial(cli.show, "split", "orders", server=node.native_address)
-        both = await asyncio.to_thread(show)
-        await node.registry.deregister("orders", "1")
-        last = await asyncio.to_thread(show)
-
-    assert [line.split() for line in both.out.splitlines()[2:4]] == [
-        ["2", "0%", "1"],
-        ["1", "-", "1"],
-    ]
-    assert "all versions except those with 0%." in both.out
-    assert "calls go to version '2'" in " ".join((last.out + last.err).split())
-
-
 def test_mistyped_version_or_service_causes_a_warning(
     cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
@@ -71,10 +48,10 @@ def test_mistyped_version_or_service_causes_a_warning(
 def test_warning_names_the_version_that_receives_the_calls(
     cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
-    for port, version in enumerate(("rolled-back", "unlisted"), 1):
+    for port, version in enumerate(("excluded", "unlisted"), 1):
         registry.register("mail", port=port, version=version)
 
-    result = cli.run("split", "mail", "gone=100", "rolled-back=0", server=server)
+    result = cli.run("split", "mail", "gone=100", "excluded=0", server=server)
 
     assert "Calls go to version 'unlisted' until" in result.err
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
-from tests.support.webhooks import deploy, good_calls, receiving
+from tests.support.webhooks import deploy, receiving
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, on
 from waypost._protocol.rollout_plan import RolloutPlan
@@ -37,7 +37,7 @@ async def test_every_node_shows_the_result_of_the_check(
         assert status.is_active
         return status.waiting.endswith("The webhook responded with 500.")
 
-    async with receiving() as hook, good_calls(server, service):
+    async with receiving() as hook:
         hook.status = 500
         plan = RolloutPlan(hold_ms=0, check_url=hook.url)
         await act(cluster, service, "start", plan)
@@ -49,7 +49,7 @@ async def test_every_node_shows_the_result_of_the_check(
 async def test_notification_survives_a_crash_of_its_sender(faulty: Cluster, service: str) -> None:
     await deploy(least_involved(faulty), service)
     async with receiving() as hook:
-        plan, has_crashed = RolloutPlan(notify_url=hook.url), asyncio.Event()
+        plan, has_crashed = RolloutPlan(hold_ms=600_000, notify_url=hook.url), asyncio.Event()
         hook.before_response = lambda body: (
             has_crashed.wait() if body["event"] == "paused" else asyncio.sleep(0)
         )

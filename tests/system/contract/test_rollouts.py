@@ -2,17 +2,16 @@
 
 import asyncio
 
-import pytest
-
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, on
-from waypost._protocol.commands import Apply
-from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
 from waypost.model import Instance
+
+PLAN = RolloutPlan(steps=(10, 50), hold_ms=0, deadline_ms=600_000)
+"""A plan that ends as soon as the reports allow a verdict, and not before."""
 
 
 async def start(cluster: Cluster, service: str) -> None:
@@ -20,9 +19,7 @@ async def start(cluster: Cluster, service: str) -> None:
     for version in "12":
         instance = Instance(service, f"i{version}", "127.1.0.1", 9, version=version)
         await server.registry.register(instance, ttl_ms=0)
-    # The tests measure no time, so a slow failover must not count as a stall.
-    plan = RolloutPlan(steps=(10, 100), hold_ms=0, stall_timeout_ms=600_000)
-    await server.features.rollouts.handle(RolloutRequest(service, "start", "2", plan))
+    await server.features.rollouts.handle(RolloutRequest(service, "start", "2", PLAN))
 
 
 async def report_until_ended(cluster: Cluster, service: str, errors: int) -> RolloutStatus:
@@ -67,35 +64,4 @@ async def test_rollout_completes_after_a_crash(faulty: Cluster, service: str) ->
     await faulty.kill(victim)
     await (faulty.wait_ready() if faulty.up else faulty.start(victim))
 
-    assert (await report_until_ended(faulty, service, errors=0)).shares == {"1": 0, "2": 100}
-
-
-@pytest.mark.prove
-@on(DURABLE)
-async def test_failed_version_is_not_started_again_after_a_crash(
-    faulty: Cluster, service: str
-) -> None:
-    async def deploy(version: str) -> bool:
-        instance = Instance(service, f"i{version}", "127.1.0.1", 9, version=version)
-        await next(iter(faulty.up.values())).registry.register(instance, ttl_ms=0)
-        return True
-
-    def latest() -> str:
-        rule = next(iter(faulty.up.values())).node.catalog.routing(service)
-        return rule.rollout.version if rule and rule.rollout else ""
-
-    plan = RolloutPlan(steps=(10, 100), hold_ms=0, stall_timeout_ms=600_000)
-    server = faulty.up[faulty.names[0]]
-    declared = DeclaredService(rollout=plan, automatic=True)
-    await server.registry.write([Apply(service, {service: declared})])
-    await deploy("1")
-    await deploy("2")
-    assert (await report_until_ended(faulty, service, errors=20)).state == "rolled_back"
-    await server.features.routing.set_split(service, {"1": 100})
-    victim = max(faulty.up, key=lambda name: faulty.up[name].node.is_coordinator)
-
-    await faulty.kill(victim)
-    await (faulty.wait_ready() if faulty.up else faulty.start(victim))
-    await wait_until(ignoring_errors(lambda: deploy("3")))
-
-    await wait_until(lambda: latest() == "3")
+    assert (await report_until_ended(faulty, service, errors=0)).label == "passed"

@@ -7,7 +7,6 @@ import waypost
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import DURABLE, REPLICATED, on
-from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.wire import Inspect
 from waypost._server.app import Server
@@ -38,13 +37,12 @@ async def test_consumers_at_every_node_follow_the_rule(cluster: Cluster, service
 
 
 async def test_every_node_has_the_same_history(cluster: Cluster, service: str) -> None:
-    rollout = Rollout(
-        "2", {"1": 100}, RolloutPlan(steps=(5, 100), hold_ms=1_000), state="completed", step=1
-    )
+    rule = RoutingRule(rollout=Rollout("2", 5, state="completed", label="passed"))
     for name in cluster.names:
         async with cluster.client(name) as client:
             await client.split(service, SHARES)
-        await cluster.up[name].features.routing.write(service, RoutingRule({"2": 100}, rollout))
+            (split,) = (await client.splits(service)).splits
+        await cluster.up[name].features.routing.write(service, rule, split.revision)
 
     pages = []
     for server in cluster.up.values():

@@ -350,37 +350,36 @@ def start_rollout(lab: Lab, **plan: object) -> NodeProcess:
 
 
 @causes("RolloutRolledBack", "warning")
-def roll_out_a_missing_version(lab: Lab) -> Iterator[NodeProcess]:
+def roll_out_an_unhealthy_version(lab: Lab) -> Iterator[NodeProcess]:
     node = start_rollout(lab, stall_timeout_ms=1_000)
+    lab.register(node, "orders", "new", version="2", health="starting")
     yield node
-    lab.request(node, "DELETE", "/api/v1/splits/orders").raise_for_status()
+    assert lab.run(node, "rollout", "promote", "orders")[0] == 0
 
 
 @causes("RolloutPaused", "warning")
 def pause_a_rollout(lab: Lab) -> Iterator[NodeProcess]:
-    node = start_rollout(lab, stall_timeout_ms=1_000, on_failure="pause")
+    node = start_rollout(lab)
+    lab.request(node, "POST", _ROLLOUT, json={"action": "pause"}).raise_for_status()
     yield node
     assert lab.run(node, "rollout", "abort", "orders")[0] == 0
 
 
 @causes("RolloutStuck", "warning")
-def let_a_rollout_wait(lab: Lab) -> Iterator[NodeProcess]:
-    node = start_rollout(lab, hold_ms=0, stall_timeout_ms=120_000, deadline_ms=120_000)
+def roll_out_a_missing_version(lab: Lab) -> Iterator[NodeProcess]:
+    node = start_rollout(lab, stall_timeout_ms=1_000)
     yield node
     assert lab.run(node, "rollout", "abort", "orders")[0] == 0
 
 
-@causes("RolloutHeld", "warning")
-def deploy_without_a_version(lab: Lab) -> Iterator[NodeProcess]:
-    node = lab.single()
-    lab.register(node, "orders", version="1")
-    (path := lab.folder / "waypost.toml").write_text(
-        '[services.orders]\nrollout = { stall_timeout = "1s", automatic = true }'
-    )
-    assert lab.run(node, "apply", str(path))[0] == 0
-    lab.register(node, "orders", "unversioned")
+@causes("InstancesUnused", "warning")
+def deploy_beside_a_forgotten_split(lab: Lab) -> Iterator[NodeProcess]:
+    node, split = lab.single(), "/api/v1/splits/orders"
+    lab.request(node, "PUT", split, json={"shares": {"1": 100}}).raise_for_status()
+    for name, version in zip("abc", "122", strict=True):
+        lab.register(node, "orders", name, version=version)
     yield node
-    lab.request(node, "DELETE", "/api/v1/services/orders/instances/unversioned").raise_for_status()
+    lab.request(node, "DELETE", split).raise_for_status()
 
 
 @causes("LeasesExpiring", "warning")

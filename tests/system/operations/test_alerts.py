@@ -15,16 +15,13 @@ from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
 from tests.system.operations.failures import FAILURES, Lab
 from waypost._protocol.problems import KINDS
-from waypost._server.features.diagnostics.rollouts import RECENT_MS
 
 RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
 SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
-WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"} | {
-    kind for kind in KINDS if kind.startswith("Rollout")
-}
-"""The kinds whose alerts do not use ``waypost_problems``."""
+WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"}
+"""The kinds whose alerts do not select a metric by its label ``kind``."""
 RATINGS = {"critical": "bad", "error": "bad", "warning": "poor"}
 
 
@@ -177,22 +174,14 @@ def test_service_is_down_unless_a_pause_keeps_its_instances(
 
 def test_rollout_alerts_fire_once_for_all_nodes_and_end(tmp_path: Path) -> None:
     series = {'waypost_hears_majority{job="waypost",instance="c"}': "0x30"}
+    kinds = ["RolloutRolledBack", "RolloutPaused", "RolloutStuck", "InstancesUnused"]
     for node in "abc":
-        for service, share in (("returned", 0), ("returning", 0.2)):
-            labels = f'job="waypost",instance="{node}",service="{service}"'
-            series[f'waypost_rollout_state{{{labels},state="rolled_back"}}'] = "1x30"
-            series[f"waypost_rollout_change_age_seconds{{{labels}}}"] = "0+60x30"
-            series[f"waypost_rollout_share_ratio{{{labels}}}"] = f"{share}x20 0x9"
-        # The node that is cut off never learns that the rollouts have continued.
-        labels, values = f'job="waypost",instance="{node}"', "1x30" if node == "c" else "1x5 0x24"
-        series[f'waypost_rollout_state{{{labels},service="paused",state="paused"}}'] = values
-        series[f'waypost_rollout_stuck{{{labels},service="stuck"}}'] = values
-    expected = {
-        120: ["returned", "returning", "paused", "stuck"],
-        RECENT_MS // 1000 - 60: ["returned", "returning"],
-        RECENT_MS // 1000: ["returning"],
-        1500: [],
-    }
+        # The node that is cut off never learns that the problems have ended.
+        values = "1x30" if node == "c" else "1x5 stale"
+        for kind in kinds:
+            labels = f'job="waypost",instance="{node}",service="{kind}",kind="{kind}"'
+            series[f"waypost_rollout_problem{{{labels}}}"] = values
+    expected: dict[int, list[str]] = {120: kinds, 420: []}
     checks = [
         {
             "expr": 'count by (service) (ALERTS{alertstate="firing"})',

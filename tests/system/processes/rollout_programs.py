@@ -2,14 +2,12 @@
 
 import asyncio
 import json
-import math
 import os
 import random
 import sys
 import time
 from collections import Counter
-from contextlib import AsyncExitStack, suppress
-from pathlib import Path
+from contextlib import AsyncExitStack
 from typing import Any, NamedTuple
 
 import waypost
@@ -17,7 +15,6 @@ import waypost
 OLD, NEW = "2.14", "2.15"
 MEDIAN_S, SIGMA = 0.02, 0.5
 CROSS_ZONE_S = 0.09
-COLD_CALLS = 100
 IN_FLIGHT_MAX = 200
 """The calls that a consumer has open at most, so that an overloaded machine lowers the rate."""
 
@@ -29,14 +26,9 @@ class Version(NamedTuple):
     zones: str = "a"
     errors: float = 0.005
     slower: float = 1.0
-    cold_slower: float = 1.0
-    tail: float = 0.0
-    tail_slower: float = 30.0
     not_found: float = 0.0
     fails_for: str = ""
-    capacity: float = math.inf
     crashes_after_s: float = 0
-    scales: bool = True
 
 
 class Consumer(NamedTuple):
@@ -44,16 +36,15 @@ class Consumer(NamedTuple):
     calls_per_s: int
     zone: str = "a"
     reports: bool = True
-    """If False, the consumer only follows the split, and neither reports nor avoids failures."""
+    """If False, the consumer only follows the shares, and neither reports nor avoids failures."""
 
 
 class _Replica:
     """An ASGI application that responds with its version."""
 
-    def __init__(self, behavior: Version, version: str, outage_file: Path) -> None:
-        self._behavior, self._version, self._outage_file = behavior, version, outage_file
+    def __init__(self, behavior: Version, version: str) -> None:
+        self._behavior, self._version = behavior, version
         self._calls = 0
-        self._busy_until_s = 0.0
 
     async def __call__(self, scope: Any, _receive: Any, send: Any) -> None:
         status = await self._serve(dict(scope["headers"])[b"x-caller"].decode())
@@ -61,35 +52,22 @@ class _Replica:
         await send({"type": "http.response.body", "body": self._version.encode()})
 
     async def _serve(self, caller: str) -> int:
-        behavior, shared_errors, slower = self._behavior, 0.0, 1.0
-        with suppress(FileNotFoundError):
-            shared_errors, slower = json.loads(self._outage_file.read_text())
+        behavior = self._behavior
         self._calls += 1
         if self._calls == 1 and behavior.crashes_after_s:
             asyncio.get_running_loop().call_later(behavior.crashes_after_s, os._exit, 1)
-        # A replica tolerates a burst of one second's calls.
-        now_s = time.monotonic()
-        if self._busy_until_s > now_s + 1:
-            return 503
-        self._busy_until_s = max(self._busy_until_s, now_s) + 1 / behavior.capacity
-        if caller == behavior.fails_for or random.random() < max(behavior.errors, shared_errors):
+        if caller == behavior.fails_for or random.random() < behavior.errors:
             return 500
-        if random.random() < behavior.tail:
-            slower *= behavior.tail_slower
-        elif self._calls <= COLD_CALLS:
-            slower *= behavior.cold_slower
-        await asyncio.sleep(MEDIAN_S * random.lognormvariate(0, SIGMA) * slower * behavior.slower)
+        await asyncio.sleep(MEDIAN_S * random.lognormvariate(0, SIGMA) * behavior.slower)
         return 404 if random.random() < behavior.not_found else 200
 
 
-def provide(
-    behavior: list[Any], version: str, port: int, zone: str, has_hook: bool, outage_file: str
-) -> None:
-    """Serve one replica. While the outage file exists, it has an error rate and a slowdown."""
+def provide(behavior: list[Any], version: str, port: int, zone: str, has_hook: bool) -> None:
+    """Serve one replica."""
     import uvicorn
 
     os.environ.update(WAYPOST_ZONE=zone, WAYPOST_REPORT_TRAFFIC=str(int(has_hook)))
-    replica = _Replica(Version(*behavior), version, Path(outage_file))
+    replica = _Replica(Version(*behavior), version)
     registered = waypost.asgi.registered(replica, "orders", version=version, port=port)
 
     async def across_zones(scope: Any, receive: Any, send: Any) -> None:

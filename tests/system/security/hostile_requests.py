@@ -148,7 +148,9 @@ _REST = {
     "PUT /api/v1/rollouts/{service}": _bodies({"version": TEXT, "steps": [5e-324]}),
     "GET /api/v1/rollouts": _PLAIN,
     "GET /api/v1/rollouts/{service}": _PLAIN,
-    "POST /api/v1/rollouts/{service}": _bodies({"action": "pause"}, {"action": "abort"}),
+    "POST /api/v1/rollouts/{service}": _bodies(
+        {"action": "pause"}, {"action": "abort"}, {"action": "promote", "version": TEXT}
+    ),
     "POST /api/v1/session": _bodies({"token": "@/etc/passwd"}, {"token": HUGE}),
     **_cases("GET /api/v1/session", "DELETE /api/v1/session", of=_PLAIN),
     "GET /api/v1/history": _queries("limit=1000", "service=odd"),
@@ -386,7 +388,7 @@ COMMANDS: dict[type, list[ClientCommand]] = {
         SetRouting("odd", RoutingRule({"1": float("nan")})),
         SetRouting(
             "odd",
-            RoutingRule({"1": 100}, rollout=Rollout("1", {}, RolloutPlan(steps=(), hold_ms=-1))),
+            RoutingRule({"1": 100}, rollout=Rollout("1", -1, RolloutPlan(steps=(), hold_ms=-1))),
         ),
         SetRouting("odd", RoutingRule({"1": 5e-324, "2": 100}, revision=NUMBER_MAX)),
         SetRouting("orders", RoutingRule({"odd": 100})),
@@ -431,7 +433,7 @@ NATIVE: dict[int, list[object]] = {
     wire.ROLLOUT: [
         (service, action, TEXT, {"steps": (5e-324, 100), "witnesses": (TEXT,)})
         for service in ("orders", "odd")
-        for action in ("start", "pause", "abort", "status")
+        for action in ("start", "pause", "abort", "promote", "status")
     ],
     wire.CONFIGURE: [
         (action, Apply("odd", services, prunes=True, identities=identities, takes_over=True))
