@@ -25,7 +25,7 @@ from waypost import Registration
 SCREENS = {"desktop": (1400, 900, "dark"), "phone": (390, 800, "light")}
 DOCS_VIEWS = ("service?service=orders", "overview", "dependencies", "cluster")
 """The service comes first, because its picture has to show the rollout before it completes."""
-DOCS_SIZE = {"width": 1400, "height": 790}
+DOCS_SIZE = {"width": 1400, "height": 765}
 
 
 async def declare(cluster: ClusterProcesses, http: httpx2.AsyncClient) -> None:
