@@ -37,6 +37,7 @@ split: --remove
 rollout start: --to --steps --hold --require-evidence --max-error-increase --max-slowdown --warm-up
     --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
 rollout status: --wait
+ready: --version --instance --timeout
 diff: --prune --source --take-over
 apply: --prune --source --take-over
 export: --schema

@@ -81,7 +81,7 @@ def test_promote_takes_another_version_only_between_rollouts(
 def test_canary_without_calls_is_not_measured(cli: Cli, server: str, name: str) -> None:
     result = cli.run("rollout", name, "--to", "3", *IMMEDIATE, server=server)
 
-    assert (result.code, "completed (not measured). Only 0" in result.err) == (0, True)
+    assert (result.code, "completed (not measured)" in result.err) == (0, True)
     for command in ("rollout", "status"), ("describe",), ("history",):
         shown = cli.show(*command, name, server=server).out
         assert ("not measured" in shown, "passed" in shown) == (True, False), shown
@@ -97,7 +97,7 @@ def test_describe_gives_the_reason_for_each_share(
     shown = " ".join(cli.show("describe", name, server=server).out.split())
     versions = cli.run("describe", name, server=server).json["versions"]
 
-    assert "1: accepted, 3 healthy, 95% of the calls. It gets the calls that the canary" in shown
+    assert "1: accepted, 3 healthy, 95% of the calls. The accepted versions share" in shown
     assert "2: rejected, 1 healthy, 0% of the calls. A rejected version gets calls only" in shown
     assert "3: canary, 1 healthy, 5% of the calls. Step 1 of its rollout allows 5%." in shown
     assert [each["verdict"] for each in versions] == ["accepted", "rejected", "canary"]

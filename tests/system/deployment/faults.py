@@ -295,20 +295,29 @@ def far_site_down(d: Deployment) -> Steps:
 # Providers
 
 
+def _expect_larger_canary(d: Deployment) -> None:
+    """Allow a canary the fraction of the old instances that has gone, unless it was rejected."""
+    if d.expected.canary_shares["orders"]:
+        d.expected.canary_shares["orders"] = 1 / len(STABLE_ORDERS)
+
+
 @fault()
 def provider_killed(d: Deployment) -> Steps:
+    _expect_larger_canary(d)
     with d.providers["orders-1"].killed():
         yield
 
 
 @fault()
 def provider_hung(d: Deployment) -> Steps:
+    _expect_larger_canary(d)
     with d.providers["orders-2"].paused():
         yield
 
 
 @fault(_AFTER_RESTART_S)
 def provider_restart(d: Deployment) -> Steps:
+    _expect_larger_canary(d)
     d.providers["orders-1"].restart()
     yield
 
