@@ -37,6 +37,7 @@ REPORT = {"attempts": [{"service": "ten", "address": "127.251.0.1:80", "status":
 OVER_HTTP: dict[str, Any] = {
     f"PUT {ONE}": {"host": "127.0.0.1", "port": 9, "ttl": 600},
     f"POST {ONE}/renew": None,
+    "GET /api/v1/ready/s0?instance=one": None,
     f"POST {ONE}/health": {"health": "warning"},
     f"POST {ONE}/drain": {"deadline": 0},
     f"POST {ONE}/undrain": None,
