@@ -23,6 +23,7 @@ from tests.interop.deploy.fleet import (
 )
 from tests.interop.deploy.trials import restarts_and_faults, traffic
 from tests.support.callers import caller
+from tests.support.deploys import GUIDE
 from tests.support.replicas import certified
 from tests.support.waiting import wait_until
 
@@ -30,7 +31,7 @@ UNIT = FILES["orders.service"].replace("/srv/orders/.venv/bin", str(PROGRAMS))
 STARTS = {
     "systemd": re.findall("ExecStart=(.*)", UNIT)[0],
     "container": shlex.join(json.loads(re.findall("CMD (.*)", FILES["Dockerfile"])[0])),
-    "Kubernetes": shlex.join(json.loads(re.findall("command: (.*)", FILES["orders.yaml"])[0])),
+    "no workers": "hypercorn asgi:app --bind 0.0.0.0:8000 --workers 0",
     "both hooks": "gunicorn wsgi:app --bind 127.0.0.1:8000 --preload --threads 2",
     "every process": COMMANDS["hypercorn"],
 }
@@ -164,7 +165,7 @@ def test_documented_systemd_unit_is_valid(tmp_path: Path) -> None:
 
 
 def test_documented_kubernetes_manifest_is_valid(tmp_path: Path) -> None:
-    (manifest := tmp_path / "orders.yaml").write_text(FILES["orders.yaml"])
+    (manifest := tmp_path / "orders.yaml").write_text(GUIDE.files["orders.yaml"])
 
     subprocess.run([PROGRAMS / "kubernetes-validate", "--strict", manifest], check=True)
 

@@ -14,10 +14,10 @@ import pytest
 import redis
 
 from tests.interop.deploy.fleet import Fleet, empty_fleet
-from tests.interop.libraries.pages import Page
 from tests.support.clients.program import Program
 from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import guard_environment
+from tests.support.pages import Page
 from tests.support.waiting import wait_until
 
 PAGE = Page("databases.md")

@@ -15,10 +15,10 @@ import pytest
 
 from tests.interop.deploy.fleet import START_TIMEOUT_S, Fleet, fleet
 from tests.interop.deploy.llama import server_command, write_model
-from tests.interop.libraries.pages import Page
 from tests.support.clients.program import Program
 from tests.support.downloads import from_conda, from_pypi
 from tests.support.network_guard.plugin import guard_environment
+from tests.support.pages import Page
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.interop.libraries.pages import ROOT
 from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import allow_downloads, guard_environment
+from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.timeout(900)
 # Optional imports of the client libraries lead to these, and would triple the time of a build.

@@ -6,7 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.consul.apps import lost_node, nomad, nomad_logins, opentofu, rabbitmq, vault
+from tests.interop.consul.apps import (
+    lost_node,
+    nomad,
+    nomad_canary,
+    nomad_logins,
+    opentofu,
+    rabbitmq,
+    vault,
+)
 from tests.support.downloads import from_conda
 from tests.support.namespaces import run_in_namespace
 from tests.support.paths import ROOT
@@ -49,6 +57,14 @@ def test_catalog_follows_nomad_jobs_that_log_in(
 ) -> None:
     require(monkeypatch, "nomad")
     run(nomad_logins.__name__, tmp_path, mode, str(rounds))
+
+
+@pytest.mark.parametrize("version", ["good", "faulty"])
+def test_nomad_promotes_only_a_good_canary(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str
+) -> None:
+    require(monkeypatch, "nomad")
+    run(nomad_canary.__name__, tmp_path, version)
 
 
 def test_vault_fails_over_about_as_fast_as_with_consul(
