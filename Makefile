@@ -22,11 +22,11 @@ FORKED = $(SEEDED) -m pytest --forks=$(WORKERS) $(ONLY)
 LIGHT = -p no:schemathesis -p no:faker -p no:anyio
 
 .PHONY: help demo demo-cluster demo-apis shop docs images
-.PHONY: test test-system test-interop test-long test-all test-floors test-wine matrix prove bench dist lock format clean
+.PHONY: test test-system test-interop test-kubernetes test-long test-all test-floors test-wine matrix prove bench dist lock format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-16s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 $(VENV)/.made:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Waypost needs Python 3.11 or later; set PYTHON=python3.x")'
@@ -123,6 +123,10 @@ endif
 
 test-interop: $(STAMP) docs  ## Test with all other third-party programs
 	$(PYTEST) tests/interop -m "not prove"
+
+test-kubernetes: WORKERS = 4
+test-kubernetes: $(STAMP)  ## Test on a disposable cluster (TEST_KUBECONFIG=FILE TEST_IMAGE=NAME:TAG)
+	$(PYTEST) $(LIGHT) tests/kubernetes
 
 test-long: WORKERS = 2
 test-long: $(STAMP) $(VENV)/.shop  ## Run the long variants of the tests in all lanes

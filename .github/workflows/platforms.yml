@@ -1,5 +1,6 @@
-# Runs the README's example, the demo and the commands on real Linux, macOS and Windows, and
-# 'make test' on every supported Python. .ci/run has the complete checks for Linux.
+# Runs the README's example, the demo and the commands on real Linux, macOS and Windows,
+# 'make test' on every supported Python, and 'make test-kubernetes' on kind.
+# .ci/run has the complete checks for Linux.
 name: Platforms
 
 on:
@@ -58,3 +59,19 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make ${{ matrix.targets }}
+
+  kubernetes:
+    runs-on: ubuntu-latest  # It has Docker, kind, kubectl and Helm.
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.15"
+      - name: Create the cluster
+        run: |
+          sudo apt-get update && sudo apt-get install --yes etcd-server
+          docker build -f deploy/Containerfile -t waypost:test .
+          kind create cluster --kubeconfig "$RUNNER_TEMP/kubeconfig" --wait 5m
+          kind load docker-image waypost:test
+      - run: make test-kubernetes TEST_KUBECONFIG="$RUNNER_TEMP/kubeconfig" TEST_IMAGE=waypost:test

@@ -423,8 +423,8 @@ class Kubernetes(Server):
         self.request("GET", "/readyz")
         assert self.request("GET", "/api/v1/namespaces/default")
 
-    def controller(self, names: str = "endpointslice") -> Program:
-        """Return a controller manager. By default, it derives slices from Services and pods."""
+    def controller(self) -> Program:
+        """Return a controller manager that derives slices from Services and pods."""
         cluster = {"server": str(self.http.base_url), "insecure-skip-tls-verify": True}
         config = {
             "current-context": "test",
@@ -434,7 +434,7 @@ class Kubernetes(Server):
         }
         (self.directory / "kubeconfig").write_text(json.dumps(config))
         binary = from_conda("kube-controller-manager", self.PACKAGE)
-        options = f"--kubeconfig=../kubeconfig --controllers={names} --leader-elect=false"
+        options = "--kubeconfig=../kubeconfig --controllers=endpointslice --leader-elect=false"
         return Program(self.directory / "controller", [binary, *options.split(), "--secure-port=0"])
 
     def register(self, provider: Provider, namespace: str = "default") -> None:
