@@ -35,6 +35,8 @@ class Shop:
         changes = {
             "image": self.namespace.image,
             "command": command.split(),
+            # On a busy machine, pods without a request get too little CPU for 20 calls per second.
+            "resources": {"requests": {"cpu": "20m"}},
             "env": [*container["env"], {"name": "PYTHONPATH", "value": "/code:/code/uvicorn.zip"}],
             "volumeMounts": [{"name": "code", "mountPath": "/code"}],
         }
