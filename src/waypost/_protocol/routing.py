@@ -39,7 +39,7 @@ class Rollout(msgspec.Struct, frozen=True):
 
     version: str
     """The version that is being rolled out."""
-    limit: float = 0
+    limit: float = 0.0
     """The highest percentage of the calls that the canary may get, or 0 until it registers."""
     plan: RolloutPlan = RolloutPlan()
     """The steps and the limits."""
