@@ -71,7 +71,8 @@ class Namespace:
 
     def execute(self, pod: str, script: str, stdin: bytes = b"", *, check: bool = True) -> str:
         """Run a shell script in a pod, and return its output."""
-        # A shell may exec its last command. If that redirects stdout, containerd truncates stdin.
+        # BusyBox 1.35 execs the last command of a script. If that command redirects stdout,
+        # containerd 1.6.20 truncates stdin, and kubectl 1.34 still exits with 0.
         script += "\nexit"
         command = f"kubectl exec {'--stdin' if stdin else ''} {pod} -- sh -ec {shlex.quote(script)}"
         return self.run(command, stdin, check=check)
