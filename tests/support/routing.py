@@ -8,7 +8,7 @@ from waypost._server.app import Server
 
 
 def lasting_rollout(version: str, **fields: Any) -> Rollout:
-    """Return a rollout at a step of 5%, which a node leaves as it is. Write it with ``cas``."""
+    """Return a rollout at a step of 5%, whose hold does not end. Write it with ``cas``."""
     plan = RolloutPlan(hold_ms=DURATION_MS_MAX, stall_timeout_ms=DURATION_MS_MAX)
     return Rollout(version, **{"limit": 5.0, "plan": plan, "callers": ()} | fields)
 
@@ -25,6 +25,9 @@ def rejecting_rule(version: str, **fields: Any) -> RoutingRule:
 
 
 async def write_rule(server: Server, service: str, rule: RoutingRule) -> int:
-    """Replace a service's whole rule, and return the revision."""
+    """Replace a service's whole rule, and return the revision. The node leaves it as it is."""
+    # A decision would raise the canary's limit at some time after an old instance has left.
+    if (tick := server.features.rollouts._controller._tick) in server.node.on_tick:
+        server.node.on_tick.remove(tick)
     before = server.node.catalog.routing_rules.get(service) or RoutingRule()
     return await server.features.routing.write(service, rule, before.revision)

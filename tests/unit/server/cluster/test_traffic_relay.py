@@ -41,8 +41,10 @@ async def test_members_and_learners_receive_each_report_once(tmp_path: Path) -> 
         for traffic in traffics.values():  # Prometheus adds up the nodes' own counts.
             assert [counts.requests for *_, counts in traffic.store.own_counts()] == [3]
 
-        traffics["d"].report("shop", TrafficReport("shop", 1, {}, {"gone": CallCounts(0, 9)}))
+        traffics["d"].report("shop", TrafficReport("shop", 1, {}, {"orders": CallCounts(0, 9)}))
         await wait_until(
-            lambda: all("calls to gone" in str(each.problems.current()) for each in nodes.values()),
+            lambda: all(
+                "calls to orders" in str(each.problems.current()) for each in nodes.values()
+            ),
             "every node reports the failing calls",
         )

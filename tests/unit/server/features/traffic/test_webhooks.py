@@ -13,7 +13,6 @@ import waypost
 from tests.support.agents import running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_ports
-from tests.support.routing import write_rule
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
@@ -123,7 +122,7 @@ async def test_late_pass_does_not_count_for_the_next_step(
     await start(server, hold_ms=0, check_url=hook.url)
     await hook.wait_for(1)
     rule = server.node.catalog.routing_rules["web"]
-    await write_rule(server, "web", rule.with_rollout(step=1))
+    await server.features.routing.write("web", rule.with_rollout(step=1), rule.revision)
     is_released.set()
 
     await hook.wait_for(2)
