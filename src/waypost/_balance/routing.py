@@ -148,7 +148,8 @@ class Routing:
             for version, some in members.items():
                 endpoints = tuple(each for each in some if each in used)
                 reserves = tuple(e for e in some if e not in used and _may_be_reserve(e.record))
-                if not endpoints:  # Retries can still reach the version.
+                # Retries can still reach such a version, unless its group would get a share.
+                if not (endpoints or (rule.canary and rule.accepts(version))):
                     endpoints, reserves = reserves, ()
                 if endpoints:
                     group = self.groups.get(version) or self._new_group()

@@ -1,7 +1,7 @@
 """The order in which every consumer and API prefers the instances of a service.
 
 1. The healthy instances of the version that the shares have chosen. Versions have shares under a
-   split, and while one of them is a canary.
+   split, and while one of them is a canary. Beside a canary, the accepted versions count as one.
 2. The suspect instances of that version, which may only have lost the registry. In the Python
    client, they include the expired instances, and exclude those that do not respond.
 3. The other versions with a share.
@@ -72,8 +72,8 @@ class Preference:
 
     def __init__(self, rule: RoutingRule | None, records: Iterable[Record] = ()) -> None:
         self._rule = rule
-        self._healthy: set[str] = set()
-        """The versions that have a healthy instance."""
+        self._healthy: set[str | None] = set()
+        """The groups that have a healthy instance."""
         self._best = True, REJECTED, True
         """Whether the best instance is unconfirmed, its tier, and whether it is suspect."""
         for record in records:
@@ -87,10 +87,15 @@ class Preference:
     def add_claim(self, claim: Claim) -> None:
         """Take a usable instance into account."""
         version, is_suspect, is_restored = claim
-        if version not in self._healthy:
+        if (group := self._group_of(version)) not in self._healthy:
             self._best = min(self._best, (is_restored, tier_of(self._rule, version), is_suspect))
             if not is_suspect:
-                self._healthy.add(version)
+                self._healthy.add(group)
+
+    def _group_of(self, version: str) -> str | None:
+        """Return the version, or None for the accepted versions beside a canary."""
+        rule = self._rule
+        return None if rule is not None and rule.canary and rule.accepts(version) else version
 
     def uses(self, claim: Claim) -> bool:
         """Return True if a usable instance is not suspect, or if no instance precedes it."""
@@ -99,7 +104,7 @@ class Preference:
             return True
         tier = tier_of(self._rule, version)
         if tier == SHARED:
-            return version not in self._healthy and is_restored <= self._best[0]
+            return self._group_of(version) not in self._healthy and is_restored <= self._best[0]
         return (is_restored, tier, True) <= self._best
 
     def is_resolvable(self, record: Record) -> bool:

@@ -60,7 +60,7 @@ class Rollout(msgspec.Struct, frozen=True):
     resumptions: int = 0
     """The number of times that the rollout was resumed. Each time discards the evidence."""
     old_instances: int = 0
-    """The number of usable instances that the accepted versions had when the canary began."""
+    """The number of healthy instances that the accepted versions had when the canary began."""
     callers: tuple[str, ...] | None = None
     """The tenants that had called the service by then, or None if they are not known or shown."""
     decided_by: tuple[str, ...] = ()

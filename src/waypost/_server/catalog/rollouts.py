@@ -6,7 +6,7 @@ readiness probe can see a new version before its rule. Operators and the rollout
 other functions. ``docs/explanation/versions.md`` states the rules for users.
 
 The argument ``running`` maps each version with an instance that is not draining to its number of
-usable instances, which may be 0.
+healthy instances, which may be 0.
 """
 
 from collections.abc import Collection, Mapping

@@ -20,7 +20,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import ROUTING, Share
 from waypost._server.catalog.tables.routing import RuleChange
 from waypost.errors import Denied, Rejected
-from waypost.model import Instance, InstanceId, ServiceName, is_resolvable
+from waypost.model import Instance, InstanceId, ServiceName, is_pickable
 
 RULES_MAX: Final = 4_096
 """The maximum number of rules in an open registry, which has no quotas."""
@@ -113,7 +113,7 @@ def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -
     running = Counter[str]()
     for record in catalog.records(service):
         if record.health != "draining" and record.instance.id != without:
-            running[record.instance.version] += is_resolvable(record)
+            running[record.instance.version] += is_pickable(record)
     return running
 
 

@@ -83,6 +83,7 @@ async def xds(server: LocalServer) -> dict[int, float]:
         (SPLIT, "unlisted? bad", {"unlisted?": 1}),
         (SPLIT, "bad?", {"bad?": 1}),
         (CANARY, "stable? canary bad", {"stable?": 0.95, "canary": 0.05}),
+        (CANARY, "stable unlisted? canary", {"stable": 0.95, "canary": 0.05}),
     ],
 )
 async def test_weights_follow_the_order(

@@ -71,7 +71,7 @@ async def test_waypost_backend_follows_the_order_of_preference() -> None:
             await exports("unlisted")
             await write_rule(server, "web", rejecting_rule("unlisted"))
             await exports("bad")
-            await write_rule(server, "web", canary_rule("bad"))
+            await write_rule(server, "web", canary_rule("stable"))
             await exports("stable?", "unlisted", "bad")
             await write_rule(server, "web", canary_rule("bad", state="completed"))
             await exports("unlisted", "bad")

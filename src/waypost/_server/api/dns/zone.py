@@ -354,7 +354,7 @@ class Zone:
             yield
         for tier in tiers_of(rule, groups):
             if tier_of(rule, tier[0]) == SHARED:
-                records = yield from self._split_records(rule, groups, tag)
+                records = resolvable((yield from self._split_records(rule, groups, tag)), rule)
             else:
                 rows = [row for version in tier for row in groups[version]]
                 records = yield from self._sample(rows, tag, limit)

@@ -43,9 +43,9 @@ class Fleet:
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.members: dict[InstanceId, _Member] = {}
         self.running = Counter[str]()
-        """The usable instances of each version. See ``catalog.rollouts``."""
+        """The usable instances of each version that has an instance which is not draining."""
         self.healthy = Counter[str]()
-        """The usable instances of each version that are not suspect."""
+        """The usable instances of the same versions that are not suspect."""
         self._arrivals: dict[str, int] = {}
         """The lowest incarnation of each running version."""
         self._claims = Counter[Claim]()
@@ -62,10 +62,10 @@ class Fleet:
             )
             if record.health != "draining":
                 self.running[version] += is_usable
+                self.healthy[version] += is_usable and not record.suspect
                 first = self._arrivals.get(version, instance.incarnation)
                 self._arrivals[version] = min(first, instance.incarnation)
             if is_usable:
-                self.healthy[version] += not record.suspect
                 self._claims[claim_of(record)] += 1
                 self._zones[version].add(zone)
 

@@ -93,7 +93,7 @@ class RolloutOperations:
             before = self._routing.get(service) or RoutingRule()
             fleet = await in_slices(self._controller.fleet_of(service))
             try:
-                if (rule := change(before, fleet.running)) is not before:
+                if (rule := change(before, fleet.healthy)) is not before:
                     await self._routing.write(service, rule, before.revision)
                 return
             except Rejected:

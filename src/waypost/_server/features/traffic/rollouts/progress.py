@@ -8,7 +8,7 @@ survive a restart. A node that starts during a rollout collects new evidence, an
 again.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -77,7 +77,7 @@ class Progress:
         self._earlier_restarts = 0
         """The canary's restarts before that time, which do not explain its absence."""
         self._old_instances_max = rollout.old_instances
-        """The most old instances so far. An autoscaler may add some beside the canary."""
+        """The most healthy old instances so far. An autoscaler may add some beside the canary."""
         self._share, self._rising_until_ms = 0.0, 0
         """The canary's share in percent, and the time until which reports can span a rise."""
         self._check_failures, self._check_failure = 0, ""
@@ -171,7 +171,7 @@ class Progress:
         elapsed_ms = min(max(now_ms - self._decided_ms, 0), _TICK_MS_MAX)
         self._decided_ms = now_ms
         self.see(fleet)
-        self._old_instances_max = max(self._old_instances_max, self._old_instances())
+        self._old_instances_max = max(self._old_instances_max, self._count_old(fleet.healthy))
         if self.is_healthy:
             self._healthy_ms += elapsed_ms
             self._unhealthy_ms, self._earlier_restarts = 0, self._restarts[0].count
@@ -185,14 +185,13 @@ class Progress:
         odds_min = share / (100 - share) if is_rising else 0
         self._witnesses.update((now_ms - self._began_ms) / 1000, odds_min)
 
-    def _old_instances(self) -> int:
-        running = self._fleet.running
-        return sum(count for version, count in running.items() if self._rule.accepts(version))
+    def _count_old(self, counts: Mapping[str, int]) -> int:
+        return sum(count for version, count in counts.items() if self._rule.accepts(version))
 
     def _limit(self) -> float:
         """Return the step or, if larger, the percentage of the old instances that has gone."""
         rollout, most = self.rollout, self._old_instances_max
-        gone = round(100 * (1 - self._old_instances() / most), 2) if most else 0
+        gone = round(100 * (1 - self._count_old(self._fleet.running) / most), 2) if most else 0
         # A limit that fell while the canary runs would overload the first old instance of an undo.
         is_running = rollout.version in self._fleet.running
         return max(gone, rollout.limit if is_running else rollout.plan.steps[rollout.step])
