@@ -283,7 +283,7 @@ def use_syncs(release: Release, shop: Namespace, pay: Namespace) -> None:
     execute, hosts = release.namespace.execute, dict(zip((shop, pay), HOSTS, strict=True))
 
     def lookup(namespace: Namespace) -> list[str]:
-        query = dns.message.make_query(f"web.{namespace.name}.service.consul", "A")
+        query = dns.message.make_query(f"web.service.{namespace.name}.ns.consul", "A")
         output = execute("waypost-0", python(LOOKUP, query.to_wire().hex()))
         reply = dns.message.from_wire(bytes.fromhex(output))
         return [str(record) for records in reply.answer for record in records]

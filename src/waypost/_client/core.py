@@ -90,7 +90,7 @@ class ClientCore:
             options.namespace, options.namespace_source, options.registry, self.cache.names
         )
         if options.static is not None:
-            self.namespace.without_registry()
+            self.namespace.is_final = True
         self._static, self._overrides = options.static or (), options.overrides
         self._load_static()
         self.channel = Channel(options)

@@ -1,10 +1,10 @@
 """The default namespace of a client, which turns the names in a program into full names.
 
 The first of these sources that has a namespace decides: an argument, ``$WAYPOST_NAMESPACE``, the
-connection string, and the identity. Only a node knows the identity's namespace, and whether the
-last label of ``orders.west`` is a site. Until the first connection, the client therefore uses the
-values that ``remembered_names`` has for the same credential. Without them, it uses ``UNKNOWN``, so
-that no cache entry matches. The first connection then corrects the views and the registrations.
+connection string, and the identity. Only a node knows the identity's namespace. Until the first
+connection, the client therefore uses the one that ``remembered_names`` has for the same credential.
+Without that, it uses ``UNKNOWN``, so that no cache entry matches. The first connection then
+corrects the views and the registrations.
 
 Invariants:
 
@@ -25,6 +25,7 @@ from waypost.model import (
     qualified,
     validate_namespace,
     validate_service,
+    written_name,
 )
 
 log = logging.getLogger("waypost.client")
@@ -73,16 +74,14 @@ class DefaultNamespace:
         self.on_final: list[Callable[[], None]] = []
         """Callbacks that run on the client loop at the first connection."""
         self._remembered, self._ignored = remembered, ""
-        recalled, self._sites = remembered.recall(registry)
+        recalled = remembered.recall(registry)
         name = recalled if name is None else name
         self.name = UNKNOWN if name is None else name
         """The namespace, "" for none, or ``UNKNOWN``."""
 
     def qualify(self, name: str) -> str:
         """Return the full name of a service, with its spelling, as far as it is known now."""
-        if self._sites is None and self.name and "." in name and "/" not in name:
-            return f"{UNKNOWN}/{name}"
-        return qualified(name, self.name, self._sites or ())
+        return qualified(name, self.name)
 
     def full_name(self, name: str) -> ServiceName:
         """Return the canonical result of ``qualify``, or raise ``Invalid`` for a malformed name."""
@@ -91,24 +90,17 @@ class DefaultNamespace:
 
     def is_certain(self, name: str) -> bool:
         """Return True if the first connection cannot change the full name of a service."""
-        if self.is_final or "/" in name:
-            return True
-        return self.source != "identity" and not (self.name and "." in name)
-
-    def without_registry(self) -> None:
-        """Make the namespace final, because the client will never connect."""
-        self._sites, self.is_final = (), True
+        return self.is_final or self.source != "identity" or "/" in written_name(name)
 
     def connected(self, registry: ConnectionString | None, welcome: Welcome) -> None:
         """Learn from the handshake of a connection that has used the given connection string."""
         in_string = registry.namespace if registry else ""
         current = in_string or welcome.namespace
-        self._sites = welcome.sites
         if self.source == "identity" and not self.is_final:
             self.name, self.source = current, "connection string" if in_string else "identity"
         elif self.source in ("connection string", "identity") and current != self.name:
             self._warn_of_change(current)
-        self._remembered.remember(registry, welcome, has_namespace=bool(self.name))
+        self._remembered.remember(registry, welcome)
         self.is_final = True
         while self.on_final:
             self.on_final.pop()()

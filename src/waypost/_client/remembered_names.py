@@ -1,9 +1,9 @@
 """Stores the facts that a client needs to qualify names if it starts during an outage.
 
 All environments share the files of ``service_cache``, which are stored under full names. One more
-file per registry has the default namespace of each credential, and the names of the sites. It is
-written before any service, but only once namespaces are in use. If the file is missing, no
-credential is therefore known to have a namespace, and a new token can use the cache.
+file per registry has the default namespace of each credential. It is written before any service,
+but only once namespaces are in use. If the file is missing, no credential is therefore known to
+have a namespace, and a new token can use the cache.
 """
 
 import os
@@ -23,7 +23,6 @@ CREDENTIALS_MAX: Final = 256
 
 class _Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_namespaces: bool
-    sites: tuple[str, ...] | None
     by_credential: dict[str, str]
 
 
@@ -39,26 +38,22 @@ class RememberedNames:
         self._written: _Content | None = None
         self._exists = False
 
-    def recall(
-        self, registry: ConnectionString | None
-    ) -> tuple[str | None, tuple[str, ...] | None]:
-        """Return the namespace of a credential's identity and the sites, or None if unknown."""
+    def recall(self, registry: ConnectionString | None) -> str | None:
+        """Return the namespace of a credential's identity, or None if unknown."""
         content = self._read()
         if content is None:
-            return "", None
+            return ""
         self._exists = True
         if not content.has_namespaces:
-            return "", content.sites
-        return content.by_credential.get(_credential_key(registry)), content.sites
+            return ""
+        return content.by_credential.get(_credential_key(registry))
 
-    def remember(
-        self, registry: ConnectionString | None, welcome: Welcome, *, has_namespace: bool
-    ) -> None:
+    def remember(self, registry: ConnectionString | None, welcome: Welcome) -> None:
         """Store the facts of a handshake for the next ``write``."""
-        if self._path is not None and (welcome.has_namespaces or has_namespace or self._exists):
+        if self._path is not None and (welcome.has_namespaces or self._exists):
             key = _credential_key(registry)
             own = {key: welcome.namespace} if key else {}
-            self._latest = _Content(welcome.has_namespaces, welcome.sites, own)
+            self._latest = _Content(welcome.has_namespaces, own)
 
     def write(self) -> None:
         """Update the file. The caller must hold the lock of the directory.
@@ -75,7 +70,7 @@ class RememberedNames:
         known = before.by_credential.items() if before and latest.has_namespaces else ()
         entries = [each for each in known if each[0] not in latest.by_credential]
         entries += latest.by_credential.items()
-        content = _Content(latest.has_namespaces, latest.sites, dict(entries[-CREDENTIALS_MAX:]))
+        content = _Content(latest.has_namespaces, dict(entries[-CREDENTIALS_MAX:]))
         beside = self._path.with_suffix(f".{os.getpid()}.tmp")
         try:
             beside.touch(mode=0o600)
@@ -91,7 +86,7 @@ class RememberedNames:
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
-            return _Content(True, None, {})
+            return _Content(True, {})
 
 
 def _credential_key(registry: ConnectionString | None) -> str:

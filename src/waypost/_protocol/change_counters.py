@@ -20,7 +20,7 @@ COUNTERS: Final = 512
 def counter_of(name: str) -> int:
     """Return the position of a service's counter in the summary.
 
-    The position ignores namespaces, sites and lanes, so ``team/orders``, ``orders.team.b`` and
+    The position ignores namespaces, sites and lanes, so ``team/orders``, ``orders.b`` and
     ``orders~fix`` share it.
     """
     label = name.rpartition("/")[2].partition(".")[0].partition(LANE_MARK)[0].lower()

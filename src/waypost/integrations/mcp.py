@@ -40,6 +40,7 @@ from waypost._protocol.mcp_a2a.mcp_messages import (
     message_in,
     offering_message_in,
 )
+from waypost._protocol.service_hosts import DOMAINS
 from waypost._protocol.statuses import status_of_http
 from waypost.integrations._call_target import REJECTED_HEADER
 from waypost.integrations._outbound.balancer import Balancer
@@ -51,7 +52,7 @@ from waypost.integrations._outbound.httpx_transports import (
 from waypost.integrations._outbound.mcp_affinity import Affinity
 from waypost.integrations._outbound.route import Route
 from waypost.integrations.httpx2 import AsyncTransport as Httpx2Transport
-from waypost.model import is_lane
+from waypost.model import dotted_name, is_lane
 
 __all__ = ["AsyncTransport", "TransportOptions", "server"]
 
@@ -93,7 +94,10 @@ async def server(
     except ModuleNotFoundError as error:
         raise missing_integration("mcp", error) from error
 
-    url = name if "://" in name else f"http://{name}/mcp"
+    host = dotted_name(name)
+    if "." in host and host.rpartition(".")[2] not in DOMAINS:  # It would be an ordinary host.
+        host += ".service.waypost"
+    url = name if "://" in name else f"http://{host}/mcp"
     timeout = httpx2.Timeout(30, read=300)  # These are the SDK's defaults.
     async with (
         httpx2.AsyncClient(

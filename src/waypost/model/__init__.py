@@ -7,7 +7,7 @@ the history, snapshots and responses can share a record without copies or locks.
 An instance is identified by ``(service, id)``. Service names are case-insensitive but are displayed
 as they were registered, so ``Orders`` and ``orders`` are the same service. A name can be any text
 without control characters, but only DNS labels work with every API. A name may have a namespace, as
-in ``team-a/orders``, which can also be written in DNS order as ``orders.team-a``. The instances
+in ``team-a/orders``, which can also be written as ``orders.service.team-a.ns``. The instances
 in a lane have a name of their own, such as ``team-a/orders~fix-42``.
 
 This module performs no I/O and reads no clock. ``validate_instance`` enforces the limits on an

@@ -1,11 +1,13 @@
 """The parts of a service name: ``[NAMESPACE/]SERVICE[~LANE]``.
 
+A dot is an ordinary character. Where a slash is impossible, ``team-a/orders`` is written as in
+Consul's DNS names: ``orders.service.team-a.ns``. No name depends on the namespaces that exist.
+
 The instances of a lane are stored under a name of their own. A lookup of the service therefore
 cannot return them, whichever API it uses.
 """
 
 import re
-from collections.abc import Collection
 from typing import Final
 
 from waypost.errors import Invalid, shortened
@@ -14,8 +16,11 @@ LANE_MARK: Final = "~"
 """The separator of a service and its lane. It needs no escaping in a URL or inside a shell word."""
 
 _LABEL: Final = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
-_NAMESPACED: Final = re.compile(rf"{_LABEL}/{_LABEL}")
-_DOTTED: Final = re.compile(rf"({_LABEL})\.({_LABEL})")
+_NAMESPACED: Final = re.compile(rf"({_LABEL})/([\w.-]+)(~{_LABEL})?", re.ASCII)
+_DOTTED: Final = re.compile(
+    rf"([\w.-]+)\.service\.({_LABEL})\.ns(\.{_LABEL})?(~{_LABEL})?", re.ASCII | re.IGNORECASE
+)
+"""Matches a service, its namespace, and optionally a site and a lane."""
 LANE_PATTERN: Final = f"^({_LABEL})?$"
 """The JSON Schema pattern of a lane that may be empty."""
 _is_label: Final = re.compile(_LABEL).fullmatch
@@ -53,41 +58,27 @@ def namespace_of(name: str) -> str:
     return namespace if slash else ""
 
 
-def qualified(name: str, namespace: str, sites: Collection[str] = ()) -> str:
+def qualified(name: str, namespace: str) -> str:
     """Return the full name that a service name has for a process with a default namespace.
 
     A name that has a namespace is unchanged. A leading slash stands for no namespace, so
-    ``/orders`` is the service ``orders``. The last label of ``orders.west`` is not a namespace if
-    it is one of the ``sites``.
+    ``/orders`` is the service ``orders``.
     """
     if name.startswith("/"):
         return name[1:]
-    if sites and namespace and "." in name and "/" not in name:
-        dotted, lane = split_lane(name)
-        service, _, site = dotted.rpartition(".")
-        if site.lower() in sites:
-            return lane_name(f"{qualified(service, namespace)}.{site}", lane)
     return name if not namespace or "/" in written_name(name) else f"{namespace}/{name}"
 
 
 def written_name(name: str) -> str:
-    """Convert ``orders.team-a`` to ``team-a/orders``, and return other names unchanged."""
-    if "." not in name:
-        return name
-    service, lane = split_lane(name)
-    found = _DOTTED.fullmatch(service)
-    return lane_name(f"{found[2]}/{found[1]}", lane) if found else name
+    """Convert ``orders.service.team-a.ns`` to ``team-a/orders``, and keep other names."""
+    found = "." in name and _DOTTED.fullmatch(name)
+    return "{1}/{0}{2}{3}".format(*found.groups("")) if found else name
 
 
 def dotted_name(name: str) -> str:
-    """Convert ``team-a/orders`` to ``orders.team-a``, for protocols that forbid slashes."""
-    if "/" not in name:
-        return name
-    service, lane = split_lane(name)
-    if not _NAMESPACED.fullmatch(service):
-        return name
-    namespace, _, label = service.partition("/")
-    return lane_name(f"{label}.{namespace}", lane)
+    """Convert ``team-a/orders`` to ``orders.service.team-a.ns``, and keep other names."""
+    found = "/" in name and _NAMESPACED.fullmatch(name)
+    return "{1}.service.{0}.ns{2}".format(*found.groups("")) if found else name
 
 
 def _validate_label(text: str, field: str, example: str) -> str:

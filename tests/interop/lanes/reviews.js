@@ -19,7 +19,7 @@ const get = {
   responseSerialize: same, responseDeserialize: same,
 };
 const Orders = grpc.makeGenericClientConstructor({ get }, "Orders");
-const orders = new Orders("xds:///orders.staging", grpc.credentials.createInsecure());
+const orders = new Orders("xds:///orders.service.staging.ns", grpc.credentials.createInsecure());
 
 require("http").createServer((_, response) => {
   const mark = propagation.getActiveBaggage()?.getEntry("waypost-lane")?.value ?? "";

@@ -123,13 +123,13 @@ def test_namespaces_keep_their_services_apart(cluster: Kubernetes, tmp_path: Pat
         for name, port in ports.items():
             cluster.request("POST", "/api/v1/namespaces", json={"metadata": {"name": name}})
             cluster.register(Provider("web", port), name)
-            node.register(Provider(f"db.{name}", port))
+            node.register(Provider(f"db.service.{name}.ns", port))
             url = cluster.url.replace("/default?", f"/{name}?").removesuffix("&flat=true")
             source = SimpleNamespace(url=url, port=port, directory=node.directory)
             syncs.enter_context(sync_of(source, node, "--both-ways"))
         for name, port in ports.items():
-            poll_until(lambda n=name, p=port: node.resolve(f"web.{n}") == [p])
+            poll_until(lambda n=name, p=port: node.resolve(f"web.service.{n}.ns") == [p])
             poll_until(lambda n=name, p=port: cluster.resolve("db", n) == [p])
-            (found,) = node.http.get(f"/v1/health/service/web.{name}").json()
+            (found,) = node.http.get(f"/v1/health/service/web.service.{name}.ns").json()
             assert found["Service"]["Port"] == port
         assert node.resolve("web") == []

@@ -145,9 +145,9 @@ def test_provider_that_returns_to_nacos_is_not_removed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("kind", "spelling", "registered_as"),
     [
-        ("Etcd", "shop/orders", "orders.shop"),
-        ("Etcd", "user.rpc", "rpc/user"),
-        ("GoZero", "rpc/user", "user.rpc"),
+        ("Etcd", "shop/orders", "orders.service.shop.ns"),
+        ("Etcd", "user.rpc", "User.rpc"),
+        ("GoZero", "rpc/user", "user.service.rpc.ns"),
         ("Dynamo", "Shop.Backend.Run", "shop.backend.run"),
         ("Spring", "orderService", "ORDERSERVICE"),
     ],

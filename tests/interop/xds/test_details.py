@@ -34,7 +34,7 @@ def test_calls_follow_the_weights(kind: str, node: Node, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("kind", GRPC)
-@pytest.mark.parametrize("target", ["orders.team-a", "team-a/orders:8080"])
+@pytest.mark.parametrize("target", ["orders.service.team-a.ns", "team-a/orders:8080"])
 def test_target_can_name_a_namespace(kind: str, target: str, node: Node, tmp_path: Path) -> None:
     node.register("orders", "a")
     node.register("team-a/orders", "b")

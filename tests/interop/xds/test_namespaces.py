@@ -46,7 +46,7 @@ def test_same_name_leads_to_the_environment_of_each_client(tmp_path: Path) -> No
         in_staging: list[Caller] = [
             python_client(tmp_path / "grpcio", xds, "xds:///rpc"),
             Envoy(tmp_path / "short", xds, "web", "GRPC"),
-            Envoy(tmp_path / "full", xds, "web.staging", "DELTA_GRPC"),
+            Envoy(tmp_path / "full", xds, "web.service.staging.ns", "DELTA_GRPC"),
         ]
         in_prod: list[Caller] = [
             selecting,
@@ -55,7 +55,7 @@ def test_same_name_leads_to_the_environment_of_each_client(tmp_path: Path) -> No
         ]
 
         assert f" {providers['staging'].http_port} " in dig(agent["dns"], "web")
-        assert "status: REFUSED" in dig(agent["dns"], "web.prod")
+        assert "status: REFUSED" in dig(agent["dns"], "web.service.prod.ns")
         with contextlib.ExitStack() as running:
             for caller in (*in_staging, *in_prod):
                 running.enter_context(caller)

@@ -74,12 +74,12 @@ async def test_real_service_name_takes_precedence_over_a_site_suffix(network: Si
     client = await network.client(a)
     view = client.service("orders.b")
     await wait_until(lambda: ids(view.records) == ["far"], "the name resolves to site b")
-    await a.register("b/orders", "real")
+    await a.register("orders.b", "real")
     await wait_until(lambda: ids(view.records) == ["real"], "the local service takes precedence")
-    await a.registry.deregister("b/orders", "real")
+    await a.registry.deregister("orders.b", "real")
     await wait_until(lambda: ids(view.records) == ["far"], "the name resolves to site b")
 
-    for name in ("pay.team.b", "team/pay.b", "Pay.Team"):
+    for name in ("pay.service.team.ns.b", "team/pay.b", "Pay.service.Team.ns"):
         assert ids((await client.resolve(name, consistency="linearizable")).records) == ["p"]
     assert [each.service for each in (await client.services()).services] == ["orders"]
     assert len((await client.services("b")).services) == 2
@@ -220,7 +220,7 @@ async def test_site_link_copies_only_what_its_token_may_resolve(network: SiteNet
 async def test_site_names_do_not_bypass_local_grants(network: SiteNetwork) -> None:
     a, _, _ = await network.pair(secured=True)
     allowed = await allow(a, "web", resolve=("orders",))
-    denied = await allow(a, "other", register=("b/*",), resolve=("b/*",))
+    denied = await allow(a, "other", register=("orders.b",), resolve=("orders.b",))
     for path in (
         *(f"/api/v1/services/{n}" for n in ("orders", "orders.b", "orders?site=b")),
         *(f"/v1/health/service/{n}" for n in ("orders", "orders.b", "orders?dc=b")),
@@ -242,7 +242,7 @@ async def test_site_names_do_not_bypass_local_grants(network: SiteNetwork) -> No
         params = {"serviceName": "orders.b", "accessToken": login.json()["accessToken"]}
         hosts = (await a.request("/nacos/v1/ns/instance/list", params=params)).json()["hosts"]
         assert len(hosts) == (token == allowed)
-    for service, is_visible in (("orders", True), ("b/*", False)):
+    for service, is_visible in (("orders", True), ("orders.b", False)):
         await administer(a, "allow", "dns", Grants(resolve=(service,)), replaces=True)
         for name in ("orders.service.b.waypost", "orders.b.service.waypost"):
             assert bool((await dig(a, name)).answer) == is_visible
@@ -254,8 +254,8 @@ async def test_site_names_do_not_bypass_local_grants(network: SiteNetwork) -> No
 
     watch = (await network.client(connection_string_for(a, allowed))).watch("orders.b")
     await anext(watch)
-    await other.register("b/orders", port=1, id="real")
-    await other.register("b/orders", port=2, id="real-2")
+    await other.register("orders.b", port=1, id="real")
+    await other.register("orders.b", port=2, id="real-2")
     await other.close()
     reported = [await anext(watch), await anext(watch)]
     assert ids(each.record for each in reported) == ["far", "far"]

@@ -535,7 +535,7 @@ DNS: dict[type, list[str]] = {
     dns.OfServer: ["ns.waypost"],
     dns.Apex: ["waypost"],
     dns.Branch: ["service.waypost"],
-    dns.Nothing: ["x" * 63 + ".waypost"],
+    dns.Nothing: ["x" * 63 + ".addr.waypost"],
     dns.Unsupported: ["orders.query.waypost"],
     dns.Reverse: ["6.6.6.127.in-addr.arpa"],
     dns.ForeignName: ["orders.invalid"],

@@ -37,7 +37,7 @@ def staging(node: LocalServer) -> str:
     return connection_string_for(node, TOKEN)
 
 
-@pytest.mark.parametrize("written", ["ratings", "staging/ratings", "Ratings.staging"])
+@pytest.mark.parametrize("written", ["ratings", "staging/ratings", "Ratings.service.staging.ns"])
 @pytest.mark.parametrize("called", ["ratings", "staging/ratings"])
 async def test_override_replaces_only_its_service(
     staging: str, monkeypatch: pytest.MonkeyPatch, written: str, called: str

@@ -101,7 +101,7 @@ async def test_sources_have_an_order(cluster: Cluster, monkeypatch: pytest.Monke
 async def test_token_cannot_reach_another_namespace(cluster: Cluster) -> None:
     client = await cluster.client(cluster.address(await cluster.token("staging")))
 
-    for name in "prod/ratings", "ratings.prod", "/ratings":
+    for name in "prod/ratings", "ratings.service.prod.ns", "/ratings":
         with pytest.raises(Denied):
             await client.resolve(name)
         with pytest.raises(Denied):
@@ -135,7 +135,7 @@ async def test_names_from_before_the_first_connection_are_corrected(cluster: Clu
     token = await cluster.token("staging", resolve=("/*",))
     cluster.link.cut()
     client = await cluster.client(cluster.address(token))
-    names = "ratings", "/ratings", "staging/ratings", "ratings.prod"
+    names = "ratings", "/ratings", "staging/ratings", "ratings.service.prod.ns"
     views = [client.service(name) for name in names]
     registration = await client.register("Reviews", port=1, host="127.0.0.1", id="r")
 
@@ -243,8 +243,12 @@ async def test_last_label_may_be_a_site(tmp_path: Path) -> None:
         await b.register("prod/orders", "far-prod", host="127.0.0.2")
         await a.register("prod/orders", "near-prod", host="127.0.0.1")
         link = await network.relay(a)
-        expected = {"orders.b": "far-staging", "orders.prod.b": "far-prod", "/orders.b": "far"}
-        expected["orders.prod"] = "near-prod"
+        expected = {
+            "orders.b": "far-staging",
+            "orders.service.prod.ns.b": "far-prod",
+            "/orders.b": "far",
+        }
+        expected["orders.service.prod.ns"] = "near-prod"
         for is_cut in False, True:
             async with waypost.connect(f"{link.address}/staging", cache_dir=tmp_path) as client:
                 views = [client.service(name) for name in expected]
@@ -264,14 +268,28 @@ async def test_transport_calls_the_own_namespace(cluster: Cluster, name: str) ->
             assert (await call("GET", "http://ratings/")).status == 200
 
 
-@pytest.mark.parametrize("name", ["ratings", "ratings.b", "/mail"])
+@pytest.mark.parametrize("name", CALLERS)
+async def test_transport_accepts_the_dns_names(cluster: Cluster, name: str) -> None:
+    async with replicas(count=2) as servers:
+        client = await cluster.client(cluster.address(await cluster.token("dev")))
+        await client.register("add.rpc", host="127.0.0.1", port=servers.ports[0], tags=["blue"])
+        await client.register("add.rpc", host="127.0.0.1", port=servers.ports[1])
+        async with caller(name, waypost.Balancer(client)) as call:
+            for _ in range(4):
+                await call("GET", "http://blue.add.rpc.service.waypost/")
+            assert set(servers.connections.values()) == {servers.ports[0]}
+            for end in "waypost", "service.waypost:1", "service.dev.ns.waypost", "service.consul":
+                assert (await call("GET", f"http://add.rpc.{end}/")).status == 200
+
+
+@pytest.mark.parametrize("name", ["ratings", "ratings.b", "ratings.service.b.waypost", "/mail"])
 async def test_grpc_channel_uses_the_namespace(tmp_path: Path, name: str) -> None:
     async with SiteNetwork(tmp_path) as network, grpc_replicas() as servers:
         a, b, _ = await network.pair()
         site, service = (a, "mail") if name == "/mail" else (b, "staging/ratings")
         await site.register(service, "r", host="127.0.0.1", port=servers.ports[0])
         client = await network.client(f"{a.native_address}/staging")
-        await wait_until(lambda: client.service(name).records)
+        await wait_until(lambda: client.service(f"/{service}").records)
 
         assert await call_grpc("aio", waypost.Balancer(client), "Post", name) == b"x"
 
@@ -326,8 +344,10 @@ async def test_consumer_reports_its_full_name(monkeypatch: pytest.MonkeyPatch) -
 
 def test_static_list_is_in_the_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WAYPOST_NAMESPACE", "staging")
-    with waypost.connect("static:ratings=127.0.0.1:1,ratings.prod=127.0.0.1:2") as client:
-        names = "ratings", "staging/ratings", "ratings.prod"
+    with waypost.connect(
+        "static:ratings=127.0.0.1:1,ratings.service.prod.ns=127.0.0.1:2"
+    ) as client:
+        names = "ratings", "staging/ratings", "ratings.service.prod.ns"
         assert [client.service(name).pick().port for name in names] == [1, 1, 2]
 
 

@@ -166,7 +166,7 @@ async def test_empty_service_raises_error_of_the_library(
 ) -> None:
     async with caller(name) as call:
         with pytest.raises(Exception, match="No instance of team/orders is registered") as raised:
-            await call("GET", "http://orders.team.waypost/")
+            await call("GET", "http://orders.service.team.ns.waypost/")
 
     assert raised.type.__module__.startswith(name.split(maxsplit=1)[0])
 

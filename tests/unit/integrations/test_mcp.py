@@ -158,7 +158,7 @@ async def test_hook_admits_only_own_hosts_without_foreign_origin() -> None:
     expected = {
         ("10.0.0.5:8000", ""): 200,
         ("[fd00::5]:8000", ""): 200,
-        ("tools.team.waypost", ""): 200,
+        ("tools.service.team.ns.waypost", ""): 200,
         ("pod.invalid:8000", ""): 200,
         ("evil.invalid:8000", ""): 421,
         ("10.0.0.5.evil.invalid", ""): 421,

@@ -210,7 +210,7 @@ def test_proxy_receives_the_host_header_of_consumers() -> None:
     hooked = MeasuredWsgi(not_found, "team-a/orders", LoadMeter())
 
     def proxy(environ: Any, start_response: Any) -> Any:
-        app = hooked if environ["HTTP_HOST"] == "orders.team-a" else not_found
+        app = hooked if environ["HTTP_HOST"] == "orders.service.team-a.ns" else not_found
         return app(environ, start_response)
 
     with wsgi_server(app=proxy) as port:

@@ -54,6 +54,8 @@ def test_guessable_token_is_rejected_with_a_fix(
 
 
 def test_service_names_in_grants_are_normalized() -> None:
-    grants = validate_grants(Grants(register=("Orders", "orders", "pay.team-a"), resolve=("Te*",)))
+    grants = validate_grants(
+        Grants(register=("Orders", "orders", "pay.service.team-a.ns"), resolve=("Te*",))
+    )
 
     assert grants == Grants(register=("orders", "team-a/pay"), resolve=("te*",))

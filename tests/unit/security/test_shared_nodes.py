@@ -168,7 +168,7 @@ async def test_node_checks_need_the_operate_grant(server: LocalServer) -> None:
         assert "hunter2" not in text
 
 
-@pytest.mark.parametrize("address", ["orders.team-a", "order\u017f.team-a"])
+@pytest.mark.parametrize("address", ["orders.service.team-a.ns", "order\u017f.service.team-a.ns"])
 async def test_dns_order_alias_needs_a_grant_for_the_namespace(
     server: LocalServer, address: str
 ) -> None:

@@ -11,7 +11,8 @@ import click
 
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.host_port import parse_host_port
-from waypost._server.api.dns.settings import DOMAINS, TTL_S_MAX, DnsSettings
+from waypost._protocol.service_hosts import DOMAINS
+from waypost._server.api.dns.settings import TTL_S_MAX, DnsSettings
 from waypost._server.config import NATIVE_PORT, OPTIONAL_APIS
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.transport.allowed_addresses import AllowedAddresses

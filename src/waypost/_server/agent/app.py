@@ -15,6 +15,7 @@ from waypost._protocol.connection_string import ConnectionString, parse_connecti
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of, validate_token
+from waypost._protocol.service_hosts import DOMAINS
 from waypost._server.agent.cache import DNS_OWNER, XDS_SUBJECT, Cache, Entry
 from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.consul import ConsulProxy
@@ -25,7 +26,6 @@ from waypost._server.agent.journal import Journal
 from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.namespace import AgentNamespace
 from waypost._server.agent.session import REPORT_S, AgentSession
-from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.api.xds.packages import require_xds

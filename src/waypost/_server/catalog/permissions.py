@@ -308,7 +308,7 @@ def _may_apply(identity: Identity, command: Apply) -> bool:
 
 def _aliases(instance: Instance, namespace: str = "") -> list[str]:
     texts = [instance.meta.get(key, "") for key in _ALIASES]
-    # Eureka clients compare addresses in uppercase, and "orders.team-a" refers to team-a/orders.
+    # Eureka clients compare addresses in uppercase, and an address may have a namespace.
     names = [written_name(name.strip()) for name in ",".join(texts).upper().lower().split(",")]
     # Clients look up an MCP server by the name in its description. Treat that name as an alias, so
     # that registering it requires permission.

@@ -18,7 +18,6 @@ from waypost._server.registry.auth.principals import Principal, identity_namespa
 from waypost.model import (
     AT_SITE,
     ServiceName,
-    dotted_name,
     namespace_of,
     qualified,
     validate_namespace,
@@ -30,8 +29,6 @@ class Namespace(msgspec.Struct, frozen=True, gc=False):
     """A client's default namespace. The value is false if the client has none."""
 
     name: str = ""
-    sites: tuple[str, ...] = ()
-    """The names of the sites, because ``orders.west`` may select a site instead of a namespace."""
 
     def __bool__(self) -> bool:
         return bool(self.name)
@@ -44,9 +41,7 @@ def full_name(name: str, namespace: Namespace) -> str:
     """Return the full form of a client's name for a service, in the client's letter case."""
     if not namespace.name or not name.strip(" "):
         return name
-    if namespace_of(name).lower() in namespace.sites:
-        name = dotted_name(name)  # The canonical form of "orders.west" is "west/orders".
-    return qualified(name, namespace.name, namespace.sites)
+    return qualified(name, namespace.name)
 
 
 def service_in(name: str, namespace: Namespace) -> ServiceName:
@@ -116,19 +111,17 @@ class DnsScope(NamedTuple):
         return covers_service(self.patterns, name.partition(AT_SITE)[0])
 
 
-def scope_of_node(grants: Grants, sites: tuple[str, ...]) -> DnsScope | None:
+def scope_of_node(grants: Grants) -> DnsScope | None:
     """Return the scope of the clients on a node's own DNS ports, given the grants of ``dns``."""
     if not grants.namespace:
         return None
     # The agents of all environments need the grant '/*'. It makes no exception here, because the
     # machines of every environment can reach these ports without a token.
     others = (each for each in grants.resolve if not covers_all_services((each,)))
-    return DnsScope(Namespace(grants.namespace, sites), (f"{grants.namespace}/*", *others))
+    return DnsScope(Namespace(grants.namespace), (f"{grants.namespace}/*", *others))
 
 
-def scope_of_agent(
-    namespace: str, principal: Principal | None, sites: tuple[str, ...]
-) -> DnsScope | None:
+def scope_of_agent(namespace: str, principal: Principal | None) -> DnsScope | None:
     """Return the scope of an agent's DNS clients, or None if the agent has no namespace."""
     of_identity = identity_namespace(principal)
     if not (namespace := validate_namespace(namespace) if namespace else of_identity):
@@ -136,4 +129,4 @@ def scope_of_agent(
     # Grants that were written without a namespace, such as '*', make no deliberate exception.
     others = principal.identity.grants.resolve if principal and of_identity else ()
     # The agent chooses its namespace, so that choice must not open another environment.
-    return DnsScope(Namespace(namespace, sites), (f"{of_identity or namespace}/*", *others))
+    return DnsScope(Namespace(namespace), (f"{of_identity or namespace}/*", *others))

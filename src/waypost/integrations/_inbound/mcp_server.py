@@ -2,10 +2,9 @@
 
 By default, the MCP SDK rejects every ``Host`` but localhost with status 421, to prevent DNS
 rebinding. That attack needs a browser and a domain that the attacker controls. ``OwnHosts``
-therefore admits only requests that have no ``Origin`` and that name this server itself.
+therefore admits only requests that have no ``Origin`` and that name this server or a service.
 """
 
-import re
 from contextlib import suppress
 from ipaddress import ip_address
 from time import monotonic
@@ -18,8 +17,9 @@ from waypost._protocol.mcp_a2a.mcp_messages import (
     message_in,
     offering_message_in,
 )
+from waypost._protocol.service_hosts import DOMAINS
 from waypost.integrations._inbound.measured_apps import AppWrapper
-from waypost.model import split_lane
+from waypost.model import dotted_name, split_lane
 
 BODY_BYTES_MAX: Final = 4 << 20
 """The maximum size of a request body that is retained. The MCP SDK has the same default limit."""
@@ -54,19 +54,18 @@ class OwnHosts(AppWrapper):
 
     def __init__(self, app: Any, service: str, host: str | None) -> None:
         super().__init__(app)
-        name = ".".join(filter(None, reversed(split_lane(service)[0].lower().split("/"))))
-        # The default namespace is not known yet. Such hosts cannot be in public DNS either.
-        self._is_in_namespace = re.compile(
-            rf"{re.escape(name)}\.[a-z0-9-]+\.(?:waypost|service\.consul)"
-        ).fullmatch
-        self._names = {name, f"{name}.waypost", f"{name}.service.consul", (host or name).lower()}
+        name = dotted_name(split_lane(service)[0].lower().removeprefix("/"))
+        self._names = {name, (host or name).lower()}
         self._rejected: set[tuple[bytes, str]] = set()
         """The hosts and paths that work only as localhost. The SDK logs every rejection."""
 
     def _is_own(self, header: bytes) -> bool:
         with suppress(ValueError):
             host = (urlsplit(f"//{header.decode()}").hostname or "").removesuffix(".")
-            return bool(host in self._names or self._is_in_namespace(host) or ip_address(host))
+            # An attacker cannot register the registry's domains in public DNS.
+            return bool(
+                host in self._names or host.rpartition(".")[2] in DOMAINS or ip_address(host)
+            )
         return False
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:

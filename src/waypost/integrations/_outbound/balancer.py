@@ -191,11 +191,12 @@ class CallRouter(ServiceNames):
             or "idempotency-key" in map(str.lower, headers)
         )
 
-    def route_to(self, name: str) -> Route:
+    def route_to(self, name: str, tag: str = "") -> Route:
         """Return the route to a service, without waiting for its instances to load."""
         client = self._client()
         client.on_sweep.add(_shared.drop_released)
-        return _shared.route(client.service(name, **self._view))
+        view = self._view | {"tags": (*self._view["tags"], tag)} if tag else self._view
+        return _shared.route(client.service(name, **view))
 
     def route_of(self, service: LiveService) -> Route:
         return _shared.route(service)

@@ -2,7 +2,8 @@
 
 - The case of a host and a trailing dot make no difference.
 - A scheme's default port is the same as no port (RFC 9110, section 4.2.3).
-- A host that ends in ".waypost", or is listed in ``services``, is a service with any port.
+- A service's DNS name under ".waypost", or a host in ``services``, is a service with any port.
+- A name under ".consul" may belong to a real Consul, so it follows the rules of a short name.
 - A short name with another port, such as ``db:8080``, usually is a real host. It is a service only
   if DNS does not know the name and an instance has that port. SDKs such as Elasticsearch's require
   such URLs, and nginx writes them in its redirects.
@@ -20,14 +21,17 @@ from waypost._client.core import ClientCore
 from waypost._client.lanes import Mark, own_lane
 from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
+from waypost._protocol.service_hosts import DOMAINS, Candidate, parse_service_host
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.route import LOOKUP_LASTS_S, Route, is_machine
 
 SUFFIX: Final = ".waypost"
+LITERAL: Final = "/"
+"""The suffix that turns any service name into a host for ``find``. No URL has such a host."""
 DEFAULT_PORTS: Final = {"http": 80, "https": 443, "ws": 80, "wss": 443}
-_SINGLE_LABEL: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}")
+_SHORT_NAME: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}|.+\.consul")
 _MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
-"""Matches hosts that may end in a site name, such as ``orders.b`` or ``orders.team-a.west``.
+"""Matches hosts that may end in a site name, such as ``orders.b`` or ``add.rpc.west``.
 
 Suffixes of two or three letters are excluded, because they may be top-level domains. Otherwise,
 with a site named ``eu``, a service named ``europa`` could hijack the calls to ``europa.eu``.
@@ -46,6 +50,15 @@ def host_header(host: str, port: int | None, scheme: str) -> str:
     return host if port is None or port == DEFAULT_PORTS.get(scheme) else f"{host}:{port}"
 
 
+def candidates_of(host: str) -> list[Candidate]:
+    """Return the services that a lowercase host may refer to, in order of precedence."""
+    labels, _, domain = host.rpartition(".")
+    if not labels or domain not in DOMAINS:
+        return [Candidate(host.removesuffix(LITERAL))]
+    candidates, site = parse_service_host(labels)
+    return [Candidate(f"{name}.{site}", tag) for name, tag in candidates] if site else candidates
+
+
 class ServiceNames(ABC):
     """Maps the hosts of URLs to routes."""
 
@@ -57,7 +70,7 @@ class ServiceNames(ABC):
         """For each "host:port" that is not a service, the time at which to check again."""
 
     @abstractmethod
-    def route_to(self, name: str) -> Route: ...
+    def route_to(self, name: str, tag: str = "") -> Route: ...
 
     @abstractmethod
     def route_of(self, service: LiveService) -> Route: ...
@@ -118,26 +131,34 @@ class ServiceNames(ABC):
         """Return the result of ``find`` if it is known, or else a blocking function to get it."""
         host = host.lower().removesuffix(".")
         if port is not None and port != DEFAULT_PORTS.get(scheme) and not self._is_explicit(host):
-            if self._services is not None or not _SINGLE_LABEL.fullmatch(host):
+            if self._services is not None or not _SHORT_NAME.fullmatch(host):
                 return None
             if monotonic() < self._ordinary_until_s.get(key := f"{host}:{port}", 0):
                 return None
             return self.routes.get(key) or partial(self._find_by_port, host, port)
         if route := self.routes.get(host):
             return route
-        if self._is_explicit(host) or (self._services is None and _SINGLE_LABEL.fullmatch(host)):
-            route = self.route_to(host.removesuffix(SUFFIX))
-            if _must_look(route):
-                return partial(self._look, host, route, lane)
+        if self._is_explicit(host) or (self._services is None and _SHORT_NAME.fullmatch(host)):
+            if not (candidates := candidates_of(host)):
+                return None
+            route = self.route_to(*candidates[0])
+            if _must_look(route) or (candidates[1:] and not route.service.records):
+                return partial(self._look, host, route, candidates[1:], lane)
             return self._decide(host, route, lane)
         return partial(self._find_at_site, host) if self._may_name_site(host) else None
 
     def _is_explicit(self, host: str) -> bool:
         """Return True if the host can only be a service name."""
-        return host.endswith(SUFFIX) or host in (self._services or ())
+        return host.endswith((SUFFIX, LITERAL)) or host in (self._services or ())
 
-    def _look(self, host: str, route: Route, lane: str) -> Route | None:
-        route.look("" if self._is_explicit(host) else host)
+    def _look(self, host: str, route: Route, others: list[Candidate], lane: str) -> Route | None:
+        if _must_look(route):
+            route.look("" if self._is_explicit(host) else host)
+        for candidate in () if route.service.records or route.has_had_instances else others:
+            if _must_look(tagged := self.route_to(*candidate)):
+                tagged.look("")
+            if tagged.service.records:
+                return self._decide(host, tagged, lane)
         return self._decide(host, route, lane)
 
     def _find_by_port(self, host: str, port: int) -> Route | None:
@@ -146,8 +167,8 @@ class ServiceNames(ABC):
         route = self.routes.get(host)
         # Query DNS before the registry, so that calls to real hosts never depend on the registry.
         is_host = (route is None or _has_port(route, port)) and is_machine(host)
-        if not is_host:
-            route = self.route_to(host)
+        for candidate in () if is_host else candidates_of(host):
+            route = self.route_to(*candidate)
             if _must_look(route) and route.error is None:
                 route.look(host)
             if _has_port(route, port):

@@ -14,7 +14,7 @@ from grpc import StatusCode
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._client.lanes import Mark, lane_or, mark_of
-from waypost._client.service import StartedCall
+from waypost._client.service import LiveService, StartedCall
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.schemes import declares_tls
 from waypost._protocol.statuses import CONNECT
@@ -30,9 +30,9 @@ from waypost.integrations._outbound.call_request import (
 )
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
-from waypost.integrations._outbound.service_names import SUFFIX
+from waypost.integrations._outbound.service_names import LITERAL, SUFFIX, candidates_of
 from waypost.integrations.grpc._internals import is_disconnected, layers_of
-from waypost.model import Instance, validate_service
+from waypost.model import Instance, dotted_name, validate_service
 
 POLL_S: Final = 0.05
 """The polling interval while waiting for an instance to become available.
@@ -88,12 +88,14 @@ class NamedChannel:
         options: Options,
         **more: Any,
     ) -> None:
-        # The canonical form of "orders.west" no longer shows that "west" may be a site.
-        labels, self.name = validate_service(name).split("/"), name.lower()
-        self.host = self.name + SUFFIX
+        validate_service(name)
+        name = name.lower()
+        candidates = candidates_of(name)
+        self.name = candidates[0].service if candidates else name
+        self.host = name if candidates and name.endswith(SUFFIX) else self.name + LITERAL
         self.router = router_of(balancer)
         self.is_closed = False
-        authority = ".".join(filter(None, reversed(labels)))
+        authority = dotted_name(name.removeprefix("/")).replace("/", ".")
         settings = {
             # Don't use gRPC's global subchannel pool. An instance that restarts at the same address
             # would otherwise inherit the reconnect backoff of the old connection.
@@ -112,7 +114,7 @@ class NamedChannel:
             agent = dict(options).get(_USER_AGENT, "")
             called = target_of(instance.service, instance.host, instance.port)
             named = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
-            if len(self.router.route_to(self.name).service.pool.endpoints) > 1:
+            if len(self._service().pool.endpoints) > 1:
                 # Despite its name, this option is the connect timeout. The default is 20 seconds.
                 own["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
             arguments = more | {"options": list((settings | own | dict(options) | named).items())}
@@ -124,11 +126,14 @@ class NamedChannel:
         self.subs = InstancePools(connect)
         self.method_classes: dict[str, Callable[..., Any]]
 
+    def _service(self) -> LiveService:
+        return (self.router.routes.get(self.host) or self.router.route_to(self.name)).service
+
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002
         """Return the connectivity state, which is ``READY`` if an instance can be picked."""
         if self.is_closed:
             return grpc.ChannelConnectivity.SHUTDOWN
-        service = self.router.route_to(self.name).service
+        service = self._service()
         if service.pool.endpoints or lane_or(service.own_lane) in service.lanes:
             return grpc.ChannelConnectivity.READY
         return grpc.ChannelConnectivity.TRANSIENT_FAILURE

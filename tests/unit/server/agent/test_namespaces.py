@@ -91,10 +91,10 @@ async def test_agent_has_one_namespace_for_all_apis(
     ) as agent:
         assert await health(agent, "ratings") == [("ratings", 1)]
         assert await agent.lookup("ratings.service.consul") == STAGING
-        assert await agent.lookup("ratings.prod.service.consul") == "REFUSED"
+        assert await agent.lookup("ratings.service.prod.ns.consul") == "REFUSED"
         assert await endpoints(agent) == {1}
         assert list((await agent.get("catalog/services")).json()) == ["consul", "ratings"]
-        assert await health(agent, "ratings.prod") == [("ratings.prod", 2)]
+        assert await health(agent, "ratings.service.prod.ns") == [("ratings.service.prod.ns", 2)]
         assert len(await health(agent, "consul")) == 1
 
 
@@ -111,7 +111,7 @@ async def test_own_token_ranks_above_the_agent_and_the_default_token_below(
         for token, port in (("", 1), (prod, 2), (plain, 1)):
             assert await health(agent, "ratings", token) == [("ratings", port)]
             assert await endpoints(agent, token) == {port}
-        await agent.get("health/service/ratings.staging", 403, prod)
+        await agent.get("health/service/ratings.service.staging.ns", 403, prod)
 
 
 async def test_services_and_checks_keep_their_short_names(
@@ -141,14 +141,14 @@ async def test_dns_leaves_the_namespace_only_for_the_grants_of_the_agent(
     plain_token = await agent_token(server, "plain")
 
     async with running(through(relay, server, plain_token)) as plain:
-        assert await plain.lookup("ratings.prod.service.consul") == PROD
+        assert await plain.lookup("ratings.service.prod.ns.consul") == PROD
         assert await plain.lookup("ratings.service.consul") == ["127.0.0.3"]
         await plain.put("agent/leave", token=operator_token(server.node.operator_keys[0]))
     async with running(through(relay, server, own)) as agent:
         assert await agent.lookup("ratings.service.consul") == STAGING
-        assert await agent.lookup("ratings.staging.service.consul") == STAGING
-        assert await agent.lookup("db.shared.service.consul") == ["127.0.0.4"]
-        assert await agent.lookup("ratings.prod.service.consul") == "REFUSED"
+        assert await agent.lookup("ratings.service.staging.ns.consul") == STAGING
+        assert await agent.lookup("db.service.shared.ns.consul") == ["127.0.0.4"]
+        assert await agent.lookup("ratings.service.prod.ns.consul") == "REFUSED"
         assert await agent.lookup("db.service.consul") == "NXDOMAIN"
 
 
@@ -160,7 +160,7 @@ async def test_agent_cannot_choose_another_environment_for_dns(
 
     async with running(through(relay, server, own), namespace="prod") as agent:
         assert await agent.lookup("ratings.service.consul") == expected
-        assert await agent.lookup("ratings.prod.service.consul") == expected
+        assert await agent.lookup("ratings.service.prod.ns.consul") == expected
 
 
 async def test_dns_port_of_a_node_hides_the_environments_that_agents_serve(
@@ -178,11 +178,11 @@ async def test_dns_port_of_a_node_hides_the_environments_that_agents_serve(
 
     text = through(relay, server, await agent_token(server, namespace="prod"))
     async with running(text) as agent:
-        assert await agent.lookup("ratings.prod.service.consul") == PROD
-    for name in "ratings.prod.service", "_ratings._tcp.prod.service":
+        assert await agent.lookup("ratings.service.prod.ns.consul") == PROD
+    for name in "ratings.service.prod.ns", "_ratings._tcp.service.prod.ns":
         assert await on_node(name) == "REFUSED"
     assert await on_node("status.service") == ["127.0.0.5"]
-    assert await on_node("db.shared.service") == ["127.0.0.4"]
+    assert await on_node("db.service.shared.ns") == ["127.0.0.4"]
 
 
 @pytest.mark.usefixtures("no_hold")

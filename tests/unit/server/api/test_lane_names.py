@@ -20,7 +20,7 @@ STAGING = {"staging": DeclaredNamespace(lanes=True)}
         ("ratings", "staging/ratings"),
         ("ratings~Fix-42", "staging/ratings~fix-42"),
         ("prod/ratings", "prod/ratings"),
-        ("ratings.prod~fix-42", "prod/ratings~fix-42"),
+        ("ratings.service.prod.ns~fix-42", "prod/ratings~fix-42"),
         ("/ratings", "ratings"),
     ],
 )

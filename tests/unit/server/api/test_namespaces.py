@@ -1,5 +1,6 @@
 """Every API of a node applies the default namespace of its client's identity."""
 
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,7 @@ from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import TIMEOUT_S
 from waypost._protocol.identities import Grants
 from waypost._server.registry.namespaces import Namespace, service_in, short_name
-from waypost.model import validate_service
+from waypost.model import dotted_name, validate_service
 
 HOSTS = {"staging": "127.1.0.1", "prod": "127.1.0.2", "": "127.1.0.3"}
 LOOKUPS = (
@@ -75,16 +76,33 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
         yield node
 
 
-@given(st.text("aB/.~_-", min_size=1, max_size=8), st.sampled_from(["", "a", "b"]))
+NAMES = st.lists(st.sampled_from([*"aB/.~_-", ".service.a.ns"]), min_size=1, max_size=8).map(
+    "".join
+)
+
+
+@given(NAMES, st.sampled_from(["", "a", "b"]))
 def test_short_name_refers_to_its_service(name: str, default: str) -> None:
-    service, namespace = validate_service(name), Namespace(default, ("b",))
+    service, namespace = validate_service(name), Namespace(default)
 
     assert service_in(short_name(service, namespace), namespace) == service
+    assert validate_service(dotted_name(service)) == service
 
 
-@pytest.mark.parametrize("name", ["ratings.west", "west/ratings", "staging/ratings.west"])
-def test_name_with_a_site_stays_in_the_namespace(name: str) -> None:
-    assert service_in(name, Namespace("staging", ("east", "west"))) == "staging/ratings.west"
+@pytest.mark.parametrize("name", ["add.rpc", "ratings.prod", "a.b.c"])
+async def test_dotted_name_stays_in_the_namespace(node: Node, name: str) -> None:
+    for namespace, host in HOSTS.items():
+        node.tokens[namespace] = await allow(
+            node.server, f"dots{namespace}", namespace=namespace, register=(name,), resolve=(name,)
+        )
+        path = f"/nacos/v1/ns/instance?serviceName={name}&ip={host}&port=1"
+        await node.send(namespace, path, "POST")
+
+    for namespace in HOSTS:
+        assert name in (await node.send(namespace, "/v1/catalog/services")).json()
+        for path in {*LOOKUPS, *LISTS} - {"/eureka/apps/RATINGS/a"}:
+            renamed = re.sub("(?i)ratings", name, path)
+            assert await node.environments_in(namespace, renamed) == [namespace], renamed
 
 
 async def test_lookups_and_lists_have_one_environment(node: Node) -> None:
@@ -99,10 +117,10 @@ async def test_lookups_and_lists_have_one_environment(node: Node) -> None:
 
 async def test_shared_responses_have_the_names_of_each_client(node: Node) -> None:
     for _ in range(2):
-        for name, shown in (("staging", "ratings"), ("prod", "ratings.staging")):
-            found = (await node.send(name, "/v1/health/service/ratings.staging")).json()
+        for name, shown in (("staging", "ratings"), ("prod", "ratings.service.staging.ns")):
+            found = (await node.send(name, "/v1/health/service/ratings.service.staging.ns")).json()
             assert found[0]["Service"]["Service"] == shown
-            found = (await node.send(name, "/eureka/apps/RATINGS.STAGING")).json()
+            found = (await node.send(name, "/eureka/apps/RATINGS.SERVICE.STAGING.NS")).json()
             assert found["application"]["name"] == shown.upper()
     listed = (await node.send("prod", "/api/v1/services")).json()["services"]
     assert [each["service"] for each in listed] == ["prod/ratings"]
@@ -165,9 +183,11 @@ async def test_token_cannot_leave_its_namespace_by_default(node: Node) -> None:
     headers = bearer(await allow(node.server, "web", namespace="staging"))
 
     for path in LOOKUPS[:-1]:
-        other = path.replace("ratings", "ratings.prod").replace("atings?", "atings.prod?")
+        other = path.replace("ratings", "ratings.service.prod.ns").replace(
+            "atings?", "atings.service.prod.ns?"
+        )
         response = await node.server.client.get(
-            other.replace("RATINGS", "RATINGS.PROD"), headers=headers
+            other.replace("RATINGS", "RATINGS.SERVICE.PROD.NS"), headers=headers
         )
         assert response.status_code == 403, other
 
@@ -211,7 +231,7 @@ async def test_dns_uses_the_namespace_of_its_identity(node: Node) -> None:
         grants = Grants(resolve=("*",), namespace=name)
         await administer(node.server, "allow", "dns", grants, replaces=True)
         assert await look_up("ratings") == HOSTS[name]
-        assert await look_up(f"ratings.{other}") == "REFUSED"
+        assert await look_up(f"ratings.service.{other}.ns") == "REFUSED"
 
 
 async def test_reports_count_in_the_namespace(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

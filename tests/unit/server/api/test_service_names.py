@@ -68,7 +68,7 @@ async def test_name_that_consul_accepts_works_in_every_api(server: LocalServer, 
     "requested", ["my_service", "com.example.Orders", "team-a/orders", "Bücher"]
 )
 def test_dns_name_maps_to_its_service(requested: str) -> None:
-    name = "orders.team-a" if "/" in requested else requested
+    name = "orders.service.team-a.ns" if "/" in requested else requested
     labels = tuple(part.lower().encode() for part in name.split("."))
 
     meaning = Names().meaning_of((*labels, b"service", b"consul"))
@@ -94,7 +94,7 @@ def test_client_matches_any_case_and_shows_the_spelling() -> None:
 
 
 def test_instance_keeps_its_spelling_beside_the_service_key() -> None:
-    instance = validate_instance(Instance("Orders.Team-A", "o1", "127.1.0.1", 80))
+    instance = validate_instance(Instance("Orders.service.Team-A.ns", "o1", "127.1.0.1", 80))
 
     assert (instance.service, instance.name) == ("team-a/orders", "Team-A/Orders")
     assert validate_instance(instance) == instance

@@ -108,7 +108,7 @@ def test_service_name_includes_the_namespace() -> None:
     (entry,) = backend._read("web", [slice_of([port_of(":80")])])
     copy = copy_of(entry, "source", "")
 
-    assert (entry.instance.service, entry.written_service) == ("shop/web", "web.shop")
+    assert (entry.instance.service, entry.written_service) == ("shop/web", "web.service.shop.ns")
     assert backend.stored(copy).instance.service == "shop/web"
     assert backend._slice_of(copy).metadata.labels["kubernetes.io/service-name"] == "web"
 

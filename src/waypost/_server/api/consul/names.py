@@ -1,6 +1,6 @@
 """Map Consul's service names, nodes and ids to Waypost's.
 
-A namespaced service such as ``team-a/orders`` is called ``orders.team-a`` in Consul, or ``orders``
+The service ``team-a/orders`` is called ``orders.service.team-a.ns`` in Consul, or ``orders``
 for a client whose default namespace is ``team-a``.
 
 A Consul service id is unique only within its agent, but a Waypost instance id must be unique within

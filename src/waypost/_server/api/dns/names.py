@@ -1,15 +1,10 @@
 """Interpret DNS query names, following the naming scheme of Consul's DNS interface.
 
-    [TAG.]SERVICE.service[.DC].DOMAIN                  a service
-    _SERVICE._PROTO[.NAMESPACE][.service][.DC].DOMAIN  a service, in RFC 2782 form
-    NODE.node[.DC].DOMAIN                              a machine
-    HEX.addr[.DC].DOMAIN                               an IP address as 8 or 32 hex digits
-    ns.DOMAIN                                          this name server
+    NODE.node[.DC].DOMAIN    a machine
+    HEX.addr[.DC].DOMAIN     an IP address as 8 or 32 hex digits
+    ns.DOMAIN                this name server
 
-Service names may contain dots, and ``team-a/orders`` is written as ``orders.team-a``. That name
-could also mean the service ``team-a`` with the tag ``orders``, so the candidates are tried from the
-longest service name to the shortest, and the first registered one is used. As in Consul, a PROTO
-other than ``tcp`` or ``udp`` is treated as a tag.
+``service_hosts`` parses the names of services.
 
 A datacenter (DC) is a site. If the name includes a datacenter, only that site is searched.
 
@@ -26,8 +21,9 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
+from waypost._protocol.service_hosts import DOMAINS, Candidate, parse_service_host
 from waypost._server.api.dns.message import LABEL_BYTES_MAX, NAME_BYTES_MAX, Labels, write_name
-from waypost._server.api.dns.settings import DATACENTER, DOMAINS
+from waypost._server.api.dns.settings import DATACENTER
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, validate_service
@@ -38,10 +34,8 @@ _CACHED = 65_536
 Building an answer requires parsing the host of every instance, so the cache must be large enough
 for a big catalog.
 """
-_KINDS: Final = (b"service", b"node", b"addr")
-_UNSUPPORTED_KINDS: Final = frozenset(b"query connect virtual ingress ns ap peer sg".split())
-"""Consul's labels for prepared queries, the service mesh, namespaces, partitions and peers."""
-_PLAIN_PROTOCOLS: Final = ("tcp", "udp")
+_UNSUPPORTED_KINDS: Final = frozenset(b"query connect virtual ingress ap peer sg".split())
+"""Consul's labels for prepared queries, the service mesh, partitions and peers."""
 _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 
 
@@ -71,13 +65,6 @@ def _read_name(host: str) -> Labels | None:
     if any(not 0 < len(each) <= LABEL_BYTES_MAX or b":" in each or b"%" in each for each in labels):
         return None
     return labels if sum(len(each) + 1 for each in labels) < NAME_BYTES_MAX else None
-
-
-class Candidate(msgspec.Struct, frozen=True, gc=False):
-    """A service that a name may refer to, with an optional tag filter."""
-
-    service: str
-    tag: str
 
 
 class OfService(msgspec.Struct, frozen=True, gc=False):
@@ -179,94 +166,56 @@ class Names:
     def meaning_of(self, labels: Labels) -> Meaning:
         """Return the kind of lookup that a lowercase name represents."""
         size = self.below(labels)
-        if not size:
-            return _reverse(labels)
-        parts = labels[:-size]
-        for site in (*self._sites, self._datacenter) if self._sites else ():
-            if parts[-1:] == (site,) or parts[-2:] == (site, b"dc"):
-                return self._at_site(_ours(parts, site), site)
-        return _ours(parts, self._datacenter)
+        return self._ours(labels[:-size]) if size else _reverse(labels)
 
-    def _at_site(self, meaning: Meaning, site: bytes) -> Meaning:
-        is_here = site == self._datacenter
-        if isinstance(meaning, OfNode) and not is_here:
-            # Nodes at other sites cannot be looked up, because only services are replicated between
-            # sites.
-            return Unsupported()
-        if not isinstance(meaning, OfService):
-            return meaning
-        candidates = (
-            each
-            if is_here and each.service == OWN_SERVICE
-            else Candidate(each.service + AT_SITE + site.decode(), each.tag)
-            for each in meaning.candidates
-        )
-        return OfService(tuple(candidates))
+    def _ours(self, parts: Labels) -> Meaning:
+        """Interpret the labels that precede the registry's domain."""
+        if parts in ((), (b"ns",)):
+            return OfServer() if parts else Apex()
+        *rest, site = parts[:-1] if parts[-1] == b"dc" and parts[:-1] else parts
+        if not self._is_site(site):
+            rest, site = list(parts), self._datacenter
+        match rest:
+            case [] | [b"service" | b"node" | b"addr"] | [_, b"ns"] | [b"service", _, b"ns"]:
+                return Branch()
+            case [_, *_, kind] if kind in _UNSUPPORTED_KINDS:
+                return Unsupported()
+            case [*name, b"node"]:
+                # Only services are replicated between sites.
+                is_here = site == self._datacenter
+                return OfNode(b".".join(name).decode("latin-1")) if is_here else Unsupported()
+            case [label, b"addr"] if _HEX.fullmatch(label):
+                return OfAddress(bytes.fromhex(label.decode()))
+            case _:
+                return self._service(b".".join(parts).decode(errors="replace"))
 
-    def written(self, labels: Labels, kind: bytes) -> bytes:
-        """Encode the name ``LABELS.KIND.DATACENTER.DOMAIN``, using the first configured domain.
+    def _is_site(self, label: bytes) -> bool:
+        return label == self._datacenter or label in self._sites
+
+    def _service(self, labels: str) -> Meaning:
+        candidates, site = parse_service_host(labels)
+        if not candidates or (site and not self._is_site(site.encode())):
+            return Nothing()
+        suffix = AT_SITE + site if site and self._sites else ""
+        valid: list[Candidate] = []
+        for name, tag in candidates:
+            is_own = name == OWN_SERVICE and site.encode() == self._datacenter
+            try:
+                valid.append(Candidate(name if is_own else validate_service(name) + suffix, tag))
+            except Invalid:
+                continue
+        return OfService(tuple(valid))
+
+    def written(self, name: str) -> bytes:
+        """Encode ``NAME.DATACENTER.DOMAIN``, using the first configured domain.
 
         Return empty bytes if the result is not a valid DNS name.
         """
-        labels = (*labels, kind, self._datacenter, *self._domains[0])
+        labels = (*name.encode().split(b"."), self._datacenter, *self._domains[0])
         if not all(0 < len(label) <= LABEL_BYTES_MAX for label in labels):
             return b""
-        name = write_name(labels)
-        return name if len(name) <= NAME_BYTES_MAX else b""
-
-
-def _ours(parts: Labels, datacenter: bytes) -> Meaning:
-    """Interpret the labels that precede the registry's domain."""
-    if not parts:
-        return Apex()
-    if parts == (b"ns",):
-        return OfServer()
-    if parts[-2:] == (datacenter, b"dc"):
-        parts = parts[:-2]
-    elif parts[-1:] == (datacenter,):
-        parts = parts[:-1]
-    if not parts:
-        return Branch()
-    if parts[-1] in _UNSUPPORTED_KINDS and parts[:-1]:
-        return Unsupported()
-    if parts[-1] not in _KINDS:
-        return _service(parts) if _is_rfc_2782(parts) else Nothing()
-    kind, parts = parts[-1], parts[:-1]
-    if not parts:
-        return Branch()
-    if kind == b"service":
-        return _service(parts)
-    if kind == b"node":
-        return OfNode(b".".join(parts).decode("latin-1"))
-    return _address(parts)
-
-
-def _is_rfc_2782(parts: Labels) -> bool:
-    return len(parts) in (2, 3) and all(each.startswith(b"_") for each in parts[:2])
-
-
-def _service(parts: Labels) -> Meaning:
-    words = [part.decode(errors="replace") for part in parts]
-    if _is_rfc_2782(parts):
-        name, protocol, *namespace = words
-        tag = protocol[1:] if protocol[1:] not in _PLAIN_PROTOCOLS else ""
-        found = [_candidate([name[1:], *namespace], tag)]
-    else:
-        found = [_candidate(words[tags:], ".".join(words[:tags])) for tags in range(len(words))]
-    return OfService(tuple(each for each in found if each is not None))
-
-
-def _candidate(words: list[str], tag: str) -> Candidate | None:
-    try:
-        return Candidate(validate_service(".".join(words)), tag)
-    except Invalid:
-        return None
-
-
-def _address(parts: Labels) -> Meaning:
-    if len(parts) == 1 and _HEX.fullmatch(parts[0]):
-        return OfAddress(bytes.fromhex(parts[0].decode()))
-    return Nothing()
+        encoded = write_name(labels)
+        return encoded if len(encoded) <= NAME_BYTES_MAX else b""
 
 
 def _reverse(labels: Labels) -> Meaning:

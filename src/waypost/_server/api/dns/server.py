@@ -110,8 +110,9 @@ class DnsServer:
         self._large = LargeQueries(self._replies, self._tasks)
 
     def _note_unknown(self, services: tuple[str, ...]) -> None:
-        # The other meanings of a name treat its first labels as a tag, which few clients use.
-        self._registry.node.observers.consumers.note_lookup(services[0], DNS)
+        # A resolver's search list turns any host, such as "example.com", into a service name.
+        if "." not in services[0]:
+            self._registry.node.observers.consumers.note_lookup(services[0], DNS)
 
     async def start(self) -> tuple[str, int]:
         """Start listening and return the bound host and port."""
@@ -202,7 +203,7 @@ class DnsServer:
         # only hide health check details, which DNS never returns.
         self._known.look_at(whole if seen.catalog.shows("") else seen)
         identity = self._registry.node.catalog.identities.by_name.get(DNS)
-        self._scope = None if identity is None else scope_of_node(identity.grants, whole.site_names)
+        self._scope = None if identity is None else scope_of_node(identity.grants)
         self._replies.forget()
 
     async def stop(self) -> None:

@@ -5,7 +5,8 @@ from typing import Final
 
 import msgspec
 
-DOMAINS: Final = ("consul", "waypost")
+from waypost._protocol.service_hosts import DOMAINS
+
 DATACENTER: Final = "dc1"
 TTL_S_MAX: Final = 86_400
 """The largest configurable TTL. Many resolvers cap TTLs at one day anyway."""

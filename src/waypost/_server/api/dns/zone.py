@@ -20,6 +20,7 @@ import msgspec
 
 from waypost._protocol.preference import SHARED, resolvable, tier_of, tiers_of
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.service_hosts import Candidate
 from waypost._server.api.dns import message
 from waypost._server.api.dns.message import (
     ANY,
@@ -45,7 +46,6 @@ from waypost._server.api.dns.message import (
 from waypost._server.api.dns.names import (
     Apex,
     Branch,
-    Candidate,
     ForeignName,
     Meaning,
     Names,
@@ -548,11 +548,8 @@ class Zone:
 
         Return None if the address is unknown, so that the query can be forwarded.
         """
-        names = [
-            self.names.written(tuple(node.encode().split(b".")), b"node")
-            for node in self._known.nodes_at(address)
-        ] or [
-            self.names.written(tuple(dotted_name(service).encode().split(b".")), b"service")
+        names = [self.names.written(f"{node}.node") for node in self._known.nodes_at(address)] or [
+            self.names.written(dotted_name(service) if "/" in service else f"{service}.service")
             for service in self._known.services_at(address)
             if scope is None or (namespace_of(service) and scope.includes(service))
         ]

@@ -1,8 +1,8 @@
 """Apply a default namespace to virtual IP (VIP) addresses.
 
 Clients look up instances by these addresses, and send the application's name as one. Like a
-service name, an address is therefore stored with its namespace, as in ``ratings.staging``. The
-grants then apply to it, and a client of another environment cannot mistake it for its own.
+service name, an address is therefore stored with its namespace. The grants then apply to it, and a
+client of another environment cannot mistake it for its own.
 """
 
 from collections.abc import Callable

@@ -234,7 +234,7 @@ class ApiDispatcher:
         if principal is None and identities.by_token_hash:
             token = query_token(request.query_string) or sent_token(request.headers)
         name = default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
-        return Namespace(name, self._registry.unfiltered.site_names) if name else NO_NAMESPACE
+        return Namespace(name) if name else NO_NAMESPACE
 
     def _token_of(self, request: Request, api: AnyApi) -> str:
         if api.name != "consul":

@@ -23,7 +23,15 @@ from waypost._protocol.mcp_a2a.descriptions import (
     text_of,
 )
 from waypost.errors import Invalid
-from waypost.model import Instance, InstanceId, Record, ServiceName, is_lane, validate_service
+from waypost.model import (
+    Instance,
+    InstanceId,
+    Record,
+    ServiceName,
+    dotted_name,
+    is_lane,
+    validate_service,
+)
 
 _SEMANTIC: Final = re.compile(r"v?(\d+(?:\.\d+)*)(?:-([^+]*))?(?:\+.*)?")
 _LABEL_CHARS_MAX: Final = 100
@@ -162,7 +170,7 @@ def _default_description(instance: Instance, domain: str) -> str:
 
 def _label(service: ServiceName) -> str:
     """Convert a service name to a label that is valid in URLs, URNs and MCP server names."""
-    dotted = ".".join(reversed(service.split("/")))
+    dotted = dotted_name(service)
     label = re.sub(r"[^a-z0-9._-]+", "-", dotted).strip(".-")[:_LABEL_CHARS_MAX] or "service"
     return label if validate_service(label) == service else f"{label}-{_hash(service, 12)}"
 

@@ -2,7 +2,7 @@
 
 A gRPC client requests the name in its target, so ``xds:///orders`` requests ``orders`` and
 ``xds:///orders:8080`` requests ``orders:8080``. The port only affects the client's authority header
-and is ignored here. A namespace can be written as ``orders.team-a`` or ``team-a/orders``.
+and is ignored here. A namespace is written as ``orders.service.team-a.ns`` or ``team-a/orders``.
 Characters other than letters, digits and ``-._~/`` are percent-encoded, such as ``%3A`` for a
 colon.
 

@@ -325,7 +325,7 @@ class XdsServer:
         call, token = cast("object", context), sent_token(metadata_of(context))
         agent = call.agent.default if isinstance(call, TunneledCall) else NO_AGENT
         name = default_namespace(self._node.catalog.identities, client_info.principal, token, agent)
-        return Namespace(name, self._registry.unfiltered.site_names)
+        return Namespace(name)
 
     def check_for(self, principal: Principal | None) -> Callable[[], None]:
         """Return a function that raises an error once a stream that opens now must end."""
@@ -510,7 +510,7 @@ class _StreamHandler:
     def _select(self, namespace: str) -> None:
         """Apply the namespace in the first request. Later, it would change the subscriptions."""
         if namespace and self._is_first:
-            self._view.namespace = Namespace(namespace, self._view.namespace.sites)
+            self._view.namespace = Namespace(namespace)
         self._is_first = False
 
     async def _write(self) -> None:

@@ -23,7 +23,7 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import in_turns, tenant_of
 from waypost.errors import Invalid
-from waypost.model import ServiceName, is_lane, namespace_of, validate_service
+from waypost.model import ServiceName, is_lane, validate_service
 
 CALLED_MAX: Final = 100
 """The number of called but missing services, which leaves room for the others in the metrics."""
@@ -90,11 +90,11 @@ class MissingServices:
 
     def update(self) -> Steps[None]:
         """Find the missing services that clients call, and notify the peers."""
-        now_s = self._node.clock() / 1e9
+        now_s, consumers = self._node.clock() / 1e9, self._node.observers.consumers
         calls = [
             *self._traffic.call_health.unrouted,
             *(yield from self._watched(now_s)),
-            *(yield from self._looked_up()),
+            *consumers.repeated_lookups(self._node.catalog.services.by_name, WANTED_S),
         ]
         own, counts = list[_Call](), Counter[str]()
         for name, account in dict.fromkeys(calls):
@@ -141,17 +141,6 @@ class MissingServices:
                 yield
             yield
         return calls
-
-    def _looked_up(self) -> Steps[list[_Call]]:
-        catalog = self._node.catalog
-        calls = self._node.observers.consumers.repeated_lookups(catalog.services.by_name, WANTED_S)
-        namespaces = {"", *catalog.declarations.namespaces}
-        if any(namespace_of(name) not in namespaces for name, _ in calls):
-            # A resolver's search list turns "example.com" into a lookup of "com/example".
-            for name in list(catalog.services.by_name):
-                namespaces.add(namespace_of(name))
-                yield
-        return [call for call in calls if namespace_of(call[0]) in namespaces]
 
     async def _take_relayed(self, body: bytes) -> bytes:
         sender, calls = _decode_relayed(body)

@@ -1,7 +1,7 @@
 """Map Eureka's application names and instance ids to Waypost's.
 
-An application name is the service name in uppercase, with the namespace moved behind a dot. For
-example, ``orders`` is ``ORDERS``, and ``team-a/orders`` is ``ORDERS.TEAM-A``.
+An application name is the service name in uppercase. For example, ``orders`` is ``ORDERS``, and
+``team-a/orders`` is ``ORDERS.SERVICE.TEAM-A.NS``.
 
 A Eureka instance id that is also a valid Waypost id, such as ``host:app:8080``, is used unchanged.
 Any other id gets the prefix ``eureka:``, and its invalid bytes are escaped as ``@XX``. The mapping

@@ -133,11 +133,7 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
     if group != DEFAULT_GROUP:
         return NacosName(namespace, group, name, digest, "", hashed, (hashed,))
     literal = validate_service(prefix + name)
-    if prefix:
-        is_plain = bool(_LABEL.fullmatch(namespace) and _LABEL.fullmatch(name))
-    else:
-        is_plain = bool(_DNS_NAME.fullmatch(name))
-    plain = literal if is_plain else ""
+    plain = literal if _LABEL.fullmatch(namespace) and _DNS_NAME.fullmatch(name) else ""
     return NacosName(namespace, group, name, digest, plain, hashed, (literal, hashed))
 
 

@@ -33,9 +33,7 @@ from waypost.model import (
     InstanceId,
     Record,
     ServiceName,
-    dotted_name,
     is_resolvable,
-    written_name,
 )
 
 _SERVED_MAX: Final = 10_000
@@ -138,7 +136,7 @@ class Lookups:
         here = local.services.by_name.get(name)
         sites = [site for site in self.sites.values() if site.catalog.service(name)]
         if not here and not sites:
-            service, site_name = _split(name)
+            service, _, site_name = name.rpartition(AT_SITE if AT_SITE in name else ".")
             if service and site_name == self._own_name:
                 own = local.services.by_name.get(service)
                 # Without instances, the name is visible to clients that cannot see the service.
@@ -157,17 +155,9 @@ class Lookups:
         return Lookup(name, instances, chosen, True, False, self.version, rule, weights)
 
 
-def _split(name: ServiceName) -> tuple[ServiceName, str]:
-    """Split a name into a service and a site. This is the inverse of ``names_at``."""
-    service, _, site = dotted_name(name).rpartition(AT_SITE if AT_SITE in name else ".")
-    service = written_name(service)
-    return (service, site) if name in names_at(service, site) else ("", "")
-
-
 def names_at(service: ServiceName, site: str) -> set[ServiceName]:
     """Return all names that can refer to a service at a specific site."""
-    dotted = {written_name(f"{each}.{site}") for each in (service, dotted_name(service))}
-    return {*dotted, service + AT_SITE + site}
+    return {f"{service}.{site}", service + AT_SITE + site}
 
 
 def _spills_to(name: ServiceName, here: Catalog, sites: list[Site]) -> list[Site]:

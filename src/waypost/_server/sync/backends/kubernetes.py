@@ -145,7 +145,7 @@ class KubernetesBackend(SingleWrites):
         originals: list[EndpointSlice] = []
         for each in slices:
             with self.reading(_name_of(each)):
-                # Kubernetes does not check this label, and a dot would select another namespace.
+                # Kubernetes does not check this label, which could select another namespace.
                 if not _LABEL.fullmatch(service):
                     raise Invalid(f"The label {_SERVICE} is not a Service name. Correct it.")
                 if MARK in _meta_of(each):

@@ -229,8 +229,7 @@ class NacosBackend(HttpBackend):
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         name = name_of(copy.instance)
         if NACOS_NAME_KEY not in copy.instance.meta:
-            # In the public namespace, treat a dotted name such as "user.rpc" as one service name
-            # instead of a namespace and a name.
+            # The public namespace receives the services of every namespace.
             if self._namespace == PUBLIC:
                 name = read_name(PUBLIC, DEFAULT_GROUP, dotted_name(copy.instance.shown_service))
             name = self._owners.get(copy.instance.service, name)

@@ -462,12 +462,12 @@ async def test_instances_of_other_apis_are_shown_as_services(server: LocalServer
     assert [each["CheckID"] for each in first["Checks"]] == ["serfHealth"]
     assert "TaggedAddresses" not in second["Service"], "a host name gets no tagged addresses"
     assert [each["Status"] for each in second["Checks"]] == ["passing", "warning"]
-    (third,) = await read(server, "/v1/health/service/orders.team-a")
-    assert third["Service"]["Service"] == "orders.team-a"
+    (third,) = await read(server, "/v1/health/service/orders.service.team-a.ns")
+    assert third["Service"]["Service"] == "orders.service.team-a.ns"
     assert third["Checks"][-1]["Status"] == "critical"
     assert await read(server, "/v1/health/service/idle?passing") == []
     names = await read(server, "/v1/catalog/services")
-    assert names == {"consul": [], "idle": [], "orders": ["v1"], "orders.team-a": []}
+    assert names == {"consul": [], "idle": [], "orders": ["v1"], "orders.service.team-a.ns": []}
 
 
 async def test_drain_is_shown_and_ended_as_maintenance(server: LocalServer) -> None:

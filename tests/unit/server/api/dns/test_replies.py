@@ -38,15 +38,15 @@ def test_change_invalidates_only_the_replies_of_its_service() -> None:
     assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.9"]
 
 
-def test_new_namespaced_service_invalidates_the_tag_reply() -> None:
+def test_new_dotted_service_invalidates_the_tag_reply() -> None:
     api = DnsApi()
     api.catalog.put(instance("team", "t", "10.0.0.1", tags=("orders",)))
     assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
 
-    api.catalog.put(instance("team/orders", "o", "10.0.0.2"))
+    api.catalog.put(instance("orders.team", "o", "10.0.0.2"))
     assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.2"]
 
-    api.catalog.drop("team/orders", "o")
+    api.catalog.drop("orders.team", "o")
     assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
 
 

@@ -194,7 +194,7 @@ async def test_node_and_reverse_lookups_follow_the_catalog() -> None:
         await dns.register("team/orders", "b", "10.0.0.1", node="Rack-1")
         assert answer_texts(await dns.query("rack-1.node.waypost")) == ["10.0.0.1"]
         assert answer_texts(await dns.query("1.0.0.10.in-addr.arpa", "PTR")) == [
-            "orders.team.service.dc1.consul.",
+            "orders.service.team.ns.dc1.consul.",
             "web.service.dc1.consul.",
         ]
 

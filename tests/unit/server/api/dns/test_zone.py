@@ -42,17 +42,24 @@ def test_tag_filters_instances_case_insensitively(api: DnsApi, name: str) -> Non
     assert answer_texts(api.query(name)) == ["10.0.0.1"]
 
 
-def test_namespace_takes_precedence_over_tag(api: DnsApi) -> None:
-    api.catalog.put(instance("team-a", "t", "10.0.1.1", tags=("orders", "blue.orders")))
+@pytest.mark.parametrize(
+    ("name", "host"),
+    [
+        ("add.rpc", "10.0.1.1"),
+        ("add.rpc.service", "10.0.1.1"),
+        ("blue.add.rpc.service.dc1", "10.0.1.1"),
+        ("_add.rpc._tcp", "10.0.1.1"),
+        ("add.service.rpc.ns", "10.0.1.2"),
+        ("add.service.rpc.ns.service", "10.0.1.2"),
+        ("blue.add.service.rpc.ns.dc1.dc", "10.0.1.2"),
+        ("_add._tcp.service.rpc.ns", "10.0.1.2"),
+    ],
+)
+def test_only_the_ns_label_selects_a_namespace(api: DnsApi, name: str, host: str) -> None:
+    for number, service in enumerate(("add.rpc", "rpc/add", "rpc"), 1):
+        api.catalog.put(instance(service, "a", f"10.0.1.{number}", tags=("blue", "add")))
 
-    assert answer_texts(api.query("orders.team-a.service.waypost")) == ["10.0.1.1"]
-
-    api.catalog.put(instance("team-a/orders", "o", "10.0.1.2", tags=("blue",)))
-
-    assert answer_texts(api.query("orders.team-a.service.waypost")) == ["10.0.1.2"]
-    assert answer_texts(api.query("blue.orders.team-a.service.waypost")) == ["10.0.1.2"]
-    assert answer_texts(api.query("_orders._tcp.team-a.service.waypost")) == ["10.0.1.2"]
-    assert answer_texts(api.query("team-a.service.waypost")) == ["10.0.1.1"]
+    assert answer_texts(api.query(f"{name}.waypost")) == [host]
 
 
 def test_srv_has_ports_weights_and_resolvable_targets(api: DnsApi) -> None:
@@ -162,7 +169,7 @@ def test_name_without_the_type_gets_nodata(api: DnsApi, name: str, kind: str) ->
         "missing.service.waypost",
         "v9.web.service.waypost",
         "web.service.dc2.waypost",
-        "web.waypost",
+        "nobody.waypost",
         "x.node.waypost",
         "0a00000.addr.waypost",
         "0a0000zz.addr.waypost",
@@ -252,7 +259,7 @@ def test_node_and_reverse_lookups(api: DnsApi) -> None:
         '"rack=7"',
     ]
     assert answer_texts(api.query("1.0.0.10.in-addr.arpa", "PTR")) == [
-        "orders.team-a.service.dc1.consul.",
+        "orders.service.team-a.ns.dc1.consul.",
         "web.service.dc1.consul.",
     ]
 

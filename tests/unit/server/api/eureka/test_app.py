@@ -105,8 +105,8 @@ async def test_instance_of_another_api_has_eureka_fields(server: LocalServer) ->
         ports={"secure": 8443, "metrics": 9100},
     )
 
-    result = await shown(server, "apps/BILLING.TEAM-A/b-1")
-    assert result["app"] == "BILLING.TEAM-A"
+    result = await shown(server, "apps/BILLING.SERVICE.TEAM-A.NS/b-1")
+    assert result["app"] == "BILLING.SERVICE.TEAM-A.NS"
     assert (result["instanceId"], result["hostName"], result["ipAddr"]) == (
         "b-1",
         "10.0.0.1",
@@ -114,7 +114,7 @@ async def test_instance_of_another_api_has_eureka_fields(server: LocalServer) ->
     )
     assert result["port"] == {"$": 8000, "@enabled": "true"}
     assert result["securePort"] == {"$": 8443, "@enabled": "true"}
-    assert result["vipAddress"] == "billing.team-a"
+    assert result["vipAddress"] == "billing.service.team-a.ns"
     assert result["homePageUrl"] == "http://10.0.0.1:8000/"
     assert result["metadata"] == {
         "k": "v",

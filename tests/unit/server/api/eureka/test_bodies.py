@@ -279,7 +279,7 @@ def test_port_accepts_the_form_of_every_client(port: object) -> None:
 
 @pytest.mark.parametrize("name", ["\u212aafka.team", "\u017fhop", "stra\u00dfe", "strasse"])
 def test_service_cannot_take_the_application_name_of_another(name: str) -> None:
-    owners = {"KAFKA.TEAM": "team/kafka", "SHOP": "shop", "STRASSE": "strasse"}
+    owners = {"KAFKA.TEAM": "kafka.team", "SHOP": "shop", "STRASSE": "strasse"}
     service = validate_service(name)
 
     assert owners.get(app_of(service), service) == service

@@ -62,7 +62,11 @@ async def test_server_name_requires_grant_for_its_service(
     for name, status in (("com.team/clock", 403), ("com.example.team/clock", 201)):
         body = address | {"mcp": {"name": name, "description": "", "version": "9"}}
         await scenario.request(
-            path.replace("sky", "clock.team"), status, method="PUT", json=body, headers=SKY
+            path.replace("sky", "clock.service.team.ns"),
+            status,
+            method="PUT",
+            json=body,
+            headers=SKY,
         )
 
 

@@ -34,9 +34,9 @@ async def test_instance_of_another_api_keeps_its_fields(nacos: NacosHarness):
     assert (healthy["healthy"], unhealthy["healthy"]) == (True, False)
     timeouts = ("instanceHeartBeatInterval", "instanceHeartBeatTimeOut", "ipDeleteTimeout")
     assert [healthy[each] for each in timeouts] == [5_000, 15_000, 30_000]
-    assert await peer.find("web.dev", healthyOnly=True) == [8000]
-    assert await peer.find("web.dev", cluster="west,east") == [8000]
-    assert await peer.find("web.dev", cluster="DEFAULT") == [2, 8000]
+    assert await peer.find("web.service.dev.ns", healthyOnly=True) == [8000]
+    assert await peer.find("web.service.dev.ns", cluster="west,east") == [8000]
+    assert await peer.find("web.service.dev.ns", cluster="DEFAULT") == [2, 8000]
     assert await peer.find("web") == await peer.find("G@@web", namespace="dev") == []
     assert (await peer.request("ServiceListRequest", namespace="dev"))["serviceNames"] == ["web"]
 

@@ -13,9 +13,9 @@ from waypost._server.api.xds.names import name_of, service_of
         ("orders:h2", "orders"),
         ("orders~fix-42:grpc", "orders"),
         ("Orders", "orders"),
-        ("orders.team-a", "team-a/orders"),
+        ("orders.service.team-a.ns", "team-a/orders"),
         ("team-a/orders", "team-a/orders"),
-        ("orders.team-a:443", "team-a/orders"),
+        ("orders.service.team-a.ns:443", "team-a/orders"),
     ],
 )
 def test_resource_name_maps_to_its_service(requested: str, service: str) -> None:

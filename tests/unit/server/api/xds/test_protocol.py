@@ -155,12 +155,12 @@ def test_wildcard_follows_added_and_removed_services(protocol: Protocol) -> None
     client = client_of(protocol, "orders", "team-a/billing")
     client.request(CDS)
     client.settle()
-    assert set(client.have[CDS]) == {"orders", "billing.team-a"}
+    assert set(client.have[CDS]) == {"orders", "billing.service.team-a.ns"}
 
     client.change("users", 1)
     client.change("orders", 0)
     client.settle()
-    assert set(client.have[CDS]) == {"users", "billing.team-a"}
+    assert set(client.have[CDS]) == {"users", "billing.service.team-a.ns"}
 
 
 @BOTH

@@ -55,32 +55,32 @@ def read(kind: str, name: str = "orders", service: str = "orders") -> Any:
 
 
 def test_listener_has_routes_and_the_router_filter() -> None:
-    listener = read(LDS, "orders.team-a:80", "team-a/orders")
+    listener = read(LDS, "orders.service.team-a.ns:80", "team-a/orders")
     manager = http_connection_manager_pb2.HttpConnectionManager()
 
-    assert listener.name == "orders.team-a:80"
+    assert listener.name == "orders.service.team-a.ns:80"
     assert listener.api_listener.api_listener.Unpack(manager)
-    assert manager.rds.route_config_name == "orders.team-a:grpc"
+    assert manager.rds.route_config_name == "orders.service.team-a.ns:grpc"
     assert manager.rds.config_source.HasField("ads")
     assert [each.name for each in manager.http_filters] == ["router"]
 
 
 def test_default_route_leads_to_the_cluster() -> None:
-    (host,) = read(RDS, "orders.team-a:grpc", "team-a/orders").virtual_hosts
+    (host,) = read(RDS, "orders.service.team-a.ns:grpc", "team-a/orders").virtual_hosts
 
     assert list(host.domains) == ["*"]
     (route,) = host.routes
     assert route.match.prefix == ""
     assert route.match.HasField("prefix")
-    assert route.route.cluster == "orders.team-a:grpc"
+    assert route.route.cluster == "orders.service.team-a.ns:grpc"
 
 
 @pytest.mark.parametrize(("variant", "endpoints"), [("", ""), (":h2", ":h2"), (":grpc", "")])
 def test_cluster_gets_its_endpoints_over_ads(variant: str, endpoints: str) -> None:
-    cluster = read(CDS, f"orders.team-a{variant}", "team-a/orders")
+    cluster = read(CDS, f"orders.service.team-a.ns{variant}", "team-a/orders")
 
     assert cluster.type == cluster_pb2.Cluster.EDS
-    assert cluster.eds_cluster_config.service_name == f"orders.team-a{endpoints}"
+    assert cluster.eds_cluster_config.service_name == f"orders.service.team-a.ns{endpoints}"
     assert cluster.eds_cluster_config.eds_config.HasField("ads")
 
 

@@ -91,7 +91,7 @@ def test_delta_protocol_is_served(registry: Registry) -> None:
     response = discovery_pb2.DeltaDiscoveryResponse.FromString(next(stream.call))
     stream.end()
 
-    assert [each.name for each in response.resources] == ["orders.team-a"]
+    assert [each.name for each in response.resources] == ["orders.service.team-a.ns"]
 
 
 def test_every_nack_is_counted_and_the_first_is_logged(
