@@ -23,7 +23,7 @@ from waypost._balance.outliers import fails_often
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import PolicyName, create_policy
 from waypost._balance.split import Split, golden_sequence
-from waypost._protocol.preference import tiers_of
+from waypost._protocol.preference import shares_among, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost.model import Record, is_resolvable
@@ -68,12 +68,12 @@ class Versions:
         self.is_rollout = is_rollout
         """Whether a rollout compares the versions, and can be relied on to roll back."""
         sizes = _sizes(groups)
-        shares = rule.shares_among(sizes)
+        shares = shares_among(rule, sizes)
         ejected = [] if self.is_rollout else [v for v in shares if groups[v].is_ejected(now_ns)]
         self.ejected = ejected if len(ejected) < len(shares) else []
         """The versions that have lost their share because all of their instances are ejected."""
         sizes = {version: size for version, size in sizes.items() if version not in self.ejected}
-        self.split = Split(rule.shares_among(sizes), points)
+        self.split = Split(shares_among(rule, sizes), points)
 
     def pick(self) -> TrackedEndpoint:
         """Pick the instance for a first attempt without a key."""
@@ -165,7 +165,7 @@ class Routing:
         groups, rule, whole = self._next_groups, self._rule, self._whole
         dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
         serving = whole.endpoints
-        if rule and (shares := rule.shares_among(_sizes(groups))):
+        if rule and (shares := shares_among(rule, _sizes(groups))):
             self._points = self._points or golden_sequence(self._random)
             is_rollout = self._canary is not None and self._can_report and self._patience > 0
             versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)

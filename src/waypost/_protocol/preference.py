@@ -17,7 +17,7 @@ A usable instance is a *spare* while a version in a better tier is usable. Looku
 unusable, because many clients know neither splits nor weights.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from waypost._protocol.routing import RoutingRule
@@ -143,3 +143,30 @@ def called(records: Iterable[Record], rule: RoutingRule | None) -> list[Record]:
     """Return the resolvable instances without the spares."""
     records = resolvable(records, rule)
     return records if rule is None else list(filter(Preference(rule, records).gets_calls, records))
+
+
+def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, float]:
+    """Return each version's fraction of the calls under a split or beside a canary.
+
+    Args:
+        rule: The service's rule.
+        instances: The number of usable instances of each version that has any.
+
+    Returns:
+        The fractions by version. If the result is empty, the calls follow the instances in the
+        best tier.
+    """
+    if (canary := rule.canary) is None:
+        return _scaled({v: n for v, n in rule.shares.items() if n and v in instances}, 1)
+    shares = _scaled({v: n for v, n in instances.items() if v not in rule.rejected}, 1)
+    assert rule.rollout is not None
+    limit = rule.rollout.limit / 100
+    if len(shares) == 1 or shares.get(canary, 0) <= limit:
+        return shares
+    del shares[canary]
+    return _scaled(shares, 1 - limit) | {canary: limit}
+
+
+def _scaled(values: Mapping[str, float], total: float) -> dict[str, float]:
+    current = sum(values.values())
+    return {version: total * value / current for version, value in values.items()}

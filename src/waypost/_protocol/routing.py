@@ -5,7 +5,7 @@ A rule makes three exceptions: an operator's split, a canary, and the rejected v
 a canary never exist together.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any, Final, Literal, Self
 
 import msgspec
@@ -114,26 +114,6 @@ class RoutingRule(msgspec.Struct, frozen=True):
     def accepts(self, version: str) -> bool:
         return self.verdict_on(version) == "accepted"
 
-    def shares_among(self, instances: Mapping[str, int]) -> dict[str, float]:
-        """Return each version's fraction of the calls under a split or beside a canary.
-
-        Args:
-            instances: The number of usable instances of each version that has any.
-
-        Returns:
-            The positive fractions by version. If the result is empty, the calls follow the
-            instances in the best tier of ``preference``.
-        """
-        if (canary := self.canary) is None:
-            return _scaled({v: n for v, n in self.shares.items() if n and v in instances}, 1)
-        shares = _scaled({v: n for v, n in instances.items() if v not in self.rejected}, 1)
-        assert self.rollout is not None
-        limit = self.rollout.limit / 100
-        if len(shares) == 1 or shares.get(canary, 0) <= limit:
-            return shares
-        del shares[canary]
-        return _scaled(shares, 1 - limit) | {canary: limit}
-
     @property
     def effect(self) -> tuple[object, ...]:
         """A hashable value that is equal for two rules only if they route calls alike."""
@@ -158,11 +138,6 @@ class RoutingRule(msgspec.Struct, frozen=True):
         if self.rollout is None:
             return self
         return self.for_history().with_rollout(plan=self.rollout.plan.anonymous(), decided_by=())
-
-
-def _scaled(values: Mapping[str, float], total: float) -> dict[str, float]:
-    current = sum(values.values())
-    return {version: total * value / current for version, value in values.items()}
 
 
 class Split(msgspec.Struct, frozen=True):

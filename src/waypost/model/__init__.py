@@ -92,6 +92,8 @@ current revision.
 Health = Literal["starting", "passing", "warning", "critical", "draining"]
 """The health state of an instance. Only "passing" and "warning" instances receive calls."""
 HEALTHS: tuple[Health, ...] = ("starting", "passing", "warning", "critical", "draining")
+Role = Literal["serving", "spare", "down"]
+"""Whether an instance gets calls ("serving"), would if others failed ("spare"), or cannot."""
 ChangeKind = Literal["up", "changed", "down"]
 """Whether an instance was added ("up"), modified ("changed") or removed ("down")."""
 Source = Literal["leader", "follower", "cache", "disk"]

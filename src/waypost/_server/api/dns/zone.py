@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from waypost._protocol.preference import SHARED, resolvable, tier_of, tiers_of
+from waypost._protocol.preference import SHARED, resolvable, shares_among, tier_of, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.service_hosts import Candidate
 from waypost._server.api.dns import message
@@ -375,19 +375,19 @@ class Zone:
         Each version is sampled separately, because a sample of all instances could miss one.
         """
 
-        def shares_among(versions: Iterable[str]) -> dict[str, float]:
-            return rule.shares_among({version: len(groups[version]) for version in versions})
+        def shares_of(versions: Iterable[str]) -> dict[str, float]:
+            return shares_among(rule, {version: len(groups[version]) for version in versions})
 
-        shares = shares_among(groups)
+        shares = shares_of(groups)
         usable: dict[str, list[Record]] = {}
         # A version's room depends on the larger versions that are usable, so those come first.
         for version in sorted(shares, key=shares.__getitem__, reverse=True):
-            room = _room(shares_among([*usable, version])[version])
+            room = _room(shares_of([*usable, version])[version])
             if records := (yield from self._sample(groups[version], tag, room)):
                 usable[version] = records
         return [
             record
-            for version, share in shares_among(usable).items()
+            for version, share in shares_of(usable).items()
             for record in usable[version][: _room(share)]
         ]
 

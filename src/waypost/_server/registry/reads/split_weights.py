@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from waypost._protocol.preference import tiers_of
+from waypost._protocol.preference import shares_among, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.runtime.chunking import Steps
 
@@ -38,7 +38,7 @@ def fractions_of(rule: RoutingRule, candidates: Sequence[Candidate]) -> Steps[li
             totals[version] += weight
             counts[version] += 1
         yield
-    shares = rule.shares_among(counts)
+    shares = shares_among(rule, counts)
     if not shares:
         if len(tiers := tiers_of(rule, totals)) < 2:
             return None

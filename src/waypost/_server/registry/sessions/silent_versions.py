@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable
 
 import msgspec
 
-from waypost._protocol.preference import tiers_of
+from waypost._protocol.preference import shares_among, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.eviction import exceeds_share
 from waypost.model import InstanceId, Record, is_resolvable
@@ -44,7 +44,7 @@ def silent_versions(
             exceeds_share(sum(silent[v] for v in accepted), sum(usable[v] for v in accepted)),
             accepted if accepted.isdisjoint(responsive) else frozenset(),
         )
-    shared = rule.shares_among(silent)
+    shared = shares_among(rule, silent)
     return SilentVersions(
         any(exceeds_share(silent[version], usable[version]) for version in shared),
         frozenset(v for v in shared if v not in responsive and _has_smaller_heir(rule, v, usable)),

@@ -14,6 +14,7 @@ from waypost._protocol.preference import (
     UNLISTED,
     Preference,
     is_intended,
+    shares_among,
     tier_of,
     tiers_of,
 )
@@ -75,7 +76,7 @@ def _factors(used: Sequence[Record], rule: RoutingRule | None) -> dict[str, floa
     for record in used:
         totals[record.instance.version] += _weight(record)
     counts = Counter(record.instance.version for record in used)
-    if rule is None or not (shares := rule.shares_among(counts)):
+    if rule is None or not (shares := shares_among(rule, counts)):
         return dict.fromkeys(tiers_of(rule, totals)[0] if totals else (), 1.0)
     total = sum(totals[version] for version in shares)
     return {version: share * total / totals[version] for version, share in shares.items()}

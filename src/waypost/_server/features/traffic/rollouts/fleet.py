@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from waypost._protocol.preference import Claim, Preference, claim_of
+from waypost._protocol.preference import Claim, Preference, claim_of, shares_among
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import InstanceCounts
 from waypost._server.features.traffic.rollouts.comparison import Sample, Warmth
@@ -77,7 +77,7 @@ class Fleet:
         for claim, count in self._claims.items():
             if preference.uses(claim) and preference.prefers(version := claim[0]):
                 called[version] += count
-        parts = rule.shares_among(called) or called
+        parts = shares_among(rule, called) or called
         total = sum(parts.values()) or 1
         return {each: round(100 * parts.get(each, 0) / total, 2) for each in self.running}
 

@@ -1,0 +1,230 @@
+"""Decides which instances of a service get calls, and how many. The APIs only encode the result.
+
+Calls go to the first of these that has a usable instance:
+
+1. The versions with a share. Versions have shares under a split, and while one of them is a canary.
+2. The versions that no split lists. Usually these are all versions.
+3. The versions that a split lists with a share of 0.
+4. The rejected versions.
+5. The unconfirmed instances of a restored registry, which keep this order among themselves.
+
+A suspect instance may only have lost the registry, so it gets calls unless a healthy instance can
+replace it. In step 1, that must be an instance of its own version, except that the accepted
+versions count as one beside a canary. In the other steps, it can be any instance of that step.
+
+A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
+health filter applies afterwards, because it must not move calls to a version that should get none.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.preference import REJECTED, SHARED, shares_among, tier_of
+from waypost._protocol.routing import RoutingRule
+from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost.model import Health, Record, Role, is_resolvable
+
+HEAVIEST: Final = 255
+"""The equivalent weight of the instance that receives the most calls.
+
+HAProxy rejects a weight above 256 in a generated configuration, and reduces SRV weights to 256
+levels.
+"""
+_EXACT_TOTAL: Final = 10**9
+"""The sum of the weights for clients that accept large ones, which keeps a small share exact."""
+_HEALTHY, _SUSPECT, _UNCONFIRMED = range(3)
+
+
+class Candidate(msgspec.Struct, frozen=True, gc=False):
+    """The properties of an instance that decide its offer. Unlike a record, it is always small."""
+
+    version: str
+    health: Health
+    contact: int
+    weight: float | None
+
+    @property
+    def is_draining(self) -> bool:
+        return self.health == "draining" or self.weight == 0
+
+    @property
+    def is_usable(self) -> bool:
+        return self.health in ("passing", "warning") and self.weight != 0
+
+
+def candidate_of(record: Record) -> Candidate:
+    instance, contact = record.instance, _HEALTHY
+    if record.suspect:
+        contact = _UNCONFIRMED if is_unconfirmed(record) else _SUSPECT
+    return Candidate(instance.version, record.health, contact, instance.weight)
+
+
+class Offer(msgspec.Struct, frozen=True, gc=False):
+    """The decision about one instance."""
+
+    role: Role
+    is_listed: bool
+    """False if the instance is draining, or if its version is not in use.
+
+    Many clients ignore health, so even a lookup that shows failed instances must omit these.
+    """
+    fraction: float
+    """The instance's part of the calls, which is 0 unless it is serving."""
+    weight: float | None
+    """The equivalent weight up to ``HEAVIEST``, or None if the own weights give the fractions."""
+
+    @property
+    def exact_weight(self) -> int:
+        """The fraction as a large positive integer."""
+        return max(1, round(self.fraction * _EXACT_TOTAL))
+
+
+class _Weights(msgspec.Struct, gc=False):
+    """The own weights of some instances. An instance without a weight counts as the mean."""
+
+    count: int = 0
+    known: int = 0
+    total: float = 0.0
+    heaviest: float = 0.0
+
+    def add(self, other: "_Weights") -> None:
+        self.count += other.count
+        self.known += other.known
+        self.total += other.total
+        self.heaviest = max(self.heaviest, other.heaviest)
+
+    def part(self, weight: float | None) -> float:
+        """Return an instance's part of the sum."""
+        return (weight * self.known / self.total if weight and self.known else 1) / self.count
+
+
+class _Division(msgspec.Struct, frozen=True):
+    """The calls of each serving version. Without shares, all versions have the key None."""
+
+    shares: Mapping[str | None, float]
+    weights: Mapping[str | None, _Weights]
+    scale: float | None
+    """The factor from a fraction to an equivalent weight, if those are needed."""
+
+
+class Offers(dict[Candidate, Offer]):
+    """The offers for the instances of one service, by candidate.
+
+    Add all instances before reading an offer. A large service can be added in several steps. The
+    role of a candidate that was not added is the role that it would have.
+    """
+
+    def __init__(self, rule: RoutingRule | None, records: Iterable[Record] = ()) -> None:
+        self._rule = rule
+        self._usable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
+        """The weights of the usable instances, by version and contact."""
+        self._healthy: set[str | None] = set()
+        self._best = True, REJECTED, True
+        """The lowest ``_rank`` of a usable instance."""
+        self._best_tier = REJECTED
+        """The lowest tier of an instance that is not draining."""
+        self.add(map(candidate_of, records))
+
+    def add(self, candidates: Iterable[Candidate] | Mapping[Candidate, int]) -> None:
+        """Take instances into account. A mapping has the positive number of each candidate."""
+        for each, count in Counter(candidates).items():
+            rank = self._rank(each.version, each.contact)
+            if not each.is_draining:
+                self._best_tier = min(self._best_tier, rank[1])
+            if each.is_usable:
+                self._best = min(self._best, rank)
+                weight = each.weight or 0.0
+                weights = _Weights(count, count if weight else 0, count * weight, weight)
+                self._usable[each.version, each.contact].add(weights)
+                if each.contact == _HEALTHY:
+                    self._healthy.add(self._peers_of(each.version))
+
+    def of(self, record: Record) -> Offer:
+        return self[candidate_of(record)]
+
+    def serves(self, record: Record) -> bool:
+        return self[candidate_of(record)].role == "serving"
+
+    def __missing__(self, each: Candidate) -> Offer:
+        role: Role = "down"
+        if each.is_usable:
+            role = "serving" if self._serves(each.version, each.contact) else "spare"
+        tier_in_use = self._best[1] if self._usable else self._best_tier
+        is_listed = not each.is_draining and tier_of(self._rule, each.version) <= tier_in_use
+        division, fraction = self._division, 0.0
+        key = each.version if each.version in division.shares else None
+        if role == "serving" and key in division.shares:
+            fraction = division.shares[key] * division.weights[key].part(each.weight)
+        weight = None if division.scale is None else fraction * division.scale
+        offer = self[each] = Offer(role, is_listed, fraction, weight)
+        return offer
+
+    def rounded(self, candidates: Iterable[Candidate]) -> Iterator[Offer]:
+        """Yield the offer for each instance, with a whole number as its equivalent weight.
+
+        The rounding error is carried to the next instance of the version, so the sum of a version
+        is off by at most 1. If a version has a small share and many instances, those whose weight
+        becomes 0 are not listed, but at least one remains.
+        """
+        carried: dict[str, float] = {}
+        for each in candidates:
+            offer = self[each]
+            if offer.weight:
+                exact = offer.weight + carried.get(each.version, 0.0)
+                weight = min(max(round(exact), int(each.version not in carried)), HEAVIEST)
+                carried[each.version] = exact - weight
+                offer = Offer(offer.role, weight > 0, offer.fraction, weight)
+            yield offer
+
+    @cached_property
+    def shares(self) -> dict[str, float]:
+        """The fraction of each serving version, or an empty dict if calls follow the instances."""
+        return shares_among(self._rule, self.counts) if self._rule else {}
+
+    @cached_property
+    def counts(self) -> Counter[str]:
+        """The number of serving instances of each version that has any."""
+        return Counter({version: weights.count for version, weights in self._serving.items()})
+
+    @cached_property
+    def _serving(self) -> dict[str, _Weights]:
+        # The serving instances of one version all have the same contact.
+        return {key[0]: weights for key, weights in self._usable.items() if self._serves(*key)}
+
+    @cached_property
+    def _division(self) -> _Division:
+        weights: dict[str | None, _Weights] = defaultdict(_Weights)
+        for version, some in self._serving.items():
+            weights[version if self.shares else None].add(some)
+        shares = {key: 1.0 if key is None else self.shares[key] for key in weights}
+        # Other registries' clients take a missing weight for 1, which may not be the mean.
+        if len(shares) < 2 and all(w.known in (w.count, w.total) for w in weights.values()):
+            return _Division(shares, weights, None)
+        largest = max(shares[key] * each.part(each.heaviest) for key, each in weights.items())
+        return _Division(shares, weights, HEAVIEST / largest)
+
+    def _rank(self, version: str, contact: int) -> tuple[bool, int, bool]:
+        return contact == _UNCONFIRMED, tier_of(self._rule, version), contact != _HEALTHY
+
+    def _serves(self, version: str, contact: int) -> bool:
+        rank = self._rank(version, contact)
+        if rank[1] == SHARED and self._peers_of(version) not in self._healthy:
+            return rank[:2] <= self._best[:2]
+        return rank <= self._best
+
+    def _peers_of(self, version: str) -> str | None:
+        """Return the version, or None for the accepted versions beside a canary."""
+        rule = self._rule
+        return None if rule is not None and rule.canary and rule.accepts(version) else version
+
+
+def serving(records: Iterable[Record], rule: RoutingRule | None) -> list[Record]:
+    """Return the instances that get calls."""
+    records = list(filter(is_resolvable, records))
+    if rule is None and not any(record.suspect for record in records):
+        return records  # This is the usual case, and consumers run it after every change.
+    return list(filter(Offers(rule, records).serves, records))
