@@ -27,10 +27,10 @@ from waypost._balance.refusal import why_none, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import NEVER, SLOW_START_NS
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.preference import resolvable
+from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
 from waypost.errors import NoInstance
-from waypost.model import InstanceId, Record, ServiceName
+from waypost.model import InstanceId, Record, ServiceName, is_pickable
 
 WEIGHTS_LAST_NS = 30_000_000_000
 """How long load weights stay valid without an update from the registry.
@@ -135,7 +135,11 @@ class ServicePool:
         self._known = known
         expected = [each for each in known.values() if _should_serve(each.record)]
         before = set(self.endpoints)
-        self.endpoints = tuple(known[record.instance.id] for record in resolvable(records, rule))
+        usable = serving(records, rule)
+        if rule is not None:  # A retry can reach the healthy spares.
+            ids = {each.instance.id for each in usable}
+            usable = [each for each in records if each.instance.id in ids or is_pickable(each)]
+        self.endpoints = tuple(known[record.instance.id] for record in usable)
         critical = [each for each in expected if each.record.health == "critical"]
         if self._panics and 2 * len(critical) > len(expected):
             self.endpoints = tuple(expected)

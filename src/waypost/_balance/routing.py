@@ -2,7 +2,7 @@
 
 Invariants:
 
-- Calls follow the order of ``_protocol.preference``. A first attempt goes to the best tier of
+- Calls follow the order of ``_protocol.offers``. A first attempt goes to the best tier of
   versions. A retry leaves a tier only if it has tried all of its instances, and all are suspect.
 - During a rollout, only the registry's health states take a version's share away. Otherwise, a
   consumer would avoid a bad version, and the rollout would not see its failures. The exception

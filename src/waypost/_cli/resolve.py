@@ -17,7 +17,7 @@ from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing import RoutingRule
 from waypost.errors import NoInstance, Unauthenticated, UnknownService, did_you_mean
-from waypost.model import AS_OF_KEY, HEALTHS, Query, lane_name, resolvable, validate_lane
+from waypost.model import AS_OF_KEY, HEALTHS, Query, is_resolvable, lane_name, validate_lane
 
 
 @click.command(short_help="Look up the instances of a service.")
@@ -161,6 +161,6 @@ async def _explain_none(registry: "waypost.Registry", name: str) -> None:
             "No instance is registered. Check the name with 'waypost list services', or start a "
             "provider."
         )
-    if resolvable(registered):
+    if any(map(is_resolvable, registered)):
         raise NoInstance(why_none(name, (), excluded=len(registered)))
     raise NoInstance(why_none(name, registered))

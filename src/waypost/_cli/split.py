@@ -14,7 +14,7 @@ from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.terminal import echo, warn
 from waypost._client.registry import core_of
 from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.preference import resolvable, tiers_of
+from waypost._protocol.offers import Offers
 from waypost._protocol.routing import (
     RoutingRule,
     Split,
@@ -144,7 +144,7 @@ def _count_healthy(records: Sequence[Record]) -> Counter[str]:
 
 def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
     rule, healthy = RoutingRule(shown.shares, rejected=shown.rejected), _count_healthy(records)
-    usable = sorted({record.instance.version for record in resolvable(records, rule)})
+    usable = sorted(Offers(rule, records).counts)
     wanted = [version for version, share in shown.shares.items() if share]
     for version in wanted:
         if version in usable and not healthy[version]:
@@ -156,8 +156,8 @@ def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
         effect = "The other versions receive that share"
         if unserved == wanted:
             effect = "Calls ignore the split"
-            if len(tiers := tiers_of(rule, usable)) > 1:
-                effect = f"Calls go to version {_either(tiers[0])}"
+            if any(count and version not in usable for version, count in healthy.items()):
+                effect = f"Calls go to version {_either(usable)}"
         warn(
             f"No healthy instance has version {_either(unserved)}. {effect} until "
             f"one does. The registered versions are {', '.join(map(repr, sorted(healthy)))}."

@@ -2,7 +2,7 @@
 
 An expired lease only shows that a provider cannot reach the registry. Without a registry, the
 consumer would still call that provider, so it does the same here. An expired instance has the place
-of a suspect one in ``_protocol.preference``, while both of these conditions hold:
+of a suspect one in ``_protocol.offers``, while both of these conditions hold:
 
 - The registry lists it in response to ``EXPIRED``. Only the registry can know whether the instance
   was drained, deregistered or revoked, or whether its address belongs to another instance now. If
@@ -40,7 +40,7 @@ from waypost._client.host_names import HostNames, connect_to_any
 from waypost._client.view import WHY_MISSED, View
 from waypost._protocol import wire
 from waypost._protocol.health_checks import WHY_MACHINE_DEAD
-from waypost._protocol.preference import Preference
+from waypost._protocol.offers import Offers
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed, with_mark, without_mark
@@ -103,13 +103,13 @@ class _Need(msgspec.Struct, frozen=True):
     source: Source
     lacking: set[str]
     """The versions with a share that have no healthy instance, or "" for the whole service."""
-    preference: Preference
+    offers: Offers
     """The order among the healthy instances alone, as the suspect ones may not respond."""
     suspects: list[Record]
     """The registered suspect instances whose connections are tested."""
 
     def wanted(self, records: Iterable[Record]) -> list[Record]:
-        return list(filter(self.preference.is_resolvable, select(records, self.query)))
+        return list(filter(self.offers.serves, select(records, self.query)))
 
 
 class LastResort:
@@ -196,9 +196,9 @@ class LastResort:
         before, source = self._needs.pop(subscriber, None), self._view.source
         if source is None or not (lacking := _lacking(records, rule, query)):
             return records
-        preference = Preference(rule, filter(is_pickable, records))
-        suspects = [r for r in records if rule and r.suspect and preference.is_resolvable(r)]
-        need = self._needs[subscriber] = _Need(query, source, lacking, preference, suspects)
+        offers = Offers(rule, filter(is_pickable, records))
+        suspects = [r for r in records if rule and r.suspect and offers.serves(r)]
+        need = self._needs[subscriber] = _Need(query, source, lacking, offers, suspects)
         if before is None or before.source != source or not lacking <= before.lacking:
             self.is_loading = True
             self._request_soon()

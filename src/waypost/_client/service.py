@@ -37,7 +37,7 @@ from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
-from waypost._protocol.preference import called
+from waypost._protocol.offers import serving
 from waypost._protocol.queries import select
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
 from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, CallResult, bucket_for
@@ -495,7 +495,7 @@ class LiveService:
     def called_instances(self) -> tuple[Instance, ...]:
         """Return the instances in the pool without the spares."""
         records = [endpoint.record for endpoint in self.pool.endpoints]
-        return tuple(record.instance for record in called(records, self.live_view.rule))
+        return tuple(record.instance for record in serving(records, self.live_view.rule))
 
     def _weigh(self, weights: dict[str, float]) -> None:
         with self._lock:

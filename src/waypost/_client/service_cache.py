@@ -27,6 +27,7 @@ import msgspec
 
 from waypost._client.os_threads import run_in_thread
 from waypost._client.remembered_names import RememberedNames
+from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._protocol.wire import EXPIRED_MS
@@ -38,7 +39,6 @@ from waypost.model import (
     ServiceName,
     Source,
     is_resolvable,
-    resolvable,
 )
 
 log = logging.getLogger("waypost.client")
@@ -179,7 +179,7 @@ def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedServic
     if new.is_rule_known or old is None or old.cluster != new.cluster:
         return new
     # A rule belongs to one site, and the service may have spilled over or returned since then.
-    old_sites, new_sites = ({r.site for r in resolvable(each.records)} for each in (old, new))
+    old_sites, new_sites = ({r.site for r in serving(each.records, None)} for each in (old, new))
     if old_sites and new_sites and old_sites != new_sites:
         return new
     registered = {record.instance.id for record in new.records}

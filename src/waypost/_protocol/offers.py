@@ -48,6 +48,10 @@ class Candidate(msgspec.Struct, frozen=True, gc=False):
     weight: float | None
 
     @property
+    def is_suspect(self) -> bool:
+        return self.contact != _HEALTHY
+
+    @property
     def is_draining(self) -> bool:
         return self.health == "draining" or self.weight == 0
 

@@ -1,13 +1,11 @@
 """Filter the instances of a service by a query.
 
-An instance must match all conditions. The health filter runs last, so that the order of preference
-considers only instances that match the other conditions.
+An instance must match all conditions. The health filter runs last, as ``offers`` requires.
 """
 
 from collections.abc import Iterable
-from typing import assert_never
 
-from waypost._protocol.preference import called, without_unused_suspects
+from waypost._protocol.offers import Candidate, Offers, candidate_of, serving
 from waypost._protocol.routing import RoutingRule
 from waypost.model import Query, Record
 
@@ -16,20 +14,30 @@ def select(
     records: Iterable[Record], query: Query, rule: RoutingRule | None = None
 ) -> list[Record]:
     """Return the records that match the query under a service's rule, sorted by instance id."""
-    tags = frozenset(query.tags)
-    chosen = [record for record in records if _matches(record, query, tags)]
-    match query.health:
-        case "any":
-            pass
-        case "resolvable":
-            chosen = called(chosen, rule)
-        case "starting" | "passing" | "warning" | "critical" | "draining":
-            chosen = [record for record in chosen if record.health == query.health]
-            chosen = without_unused_suspects(chosen, rule)
-        case _:
-            assert_never(query.health)
+    chosen = matching(records, query)
+    if query.health == "resolvable":
+        chosen = serving(chosen, rule)
+    elif query.health != "any":
+        offers = Offers(rule, chosen)
+        chosen = [each for each in chosen if has_health(candidate_of(each), query, offers)]
     chosen.sort(key=_id)
     return chosen
+
+
+def matching(records: Iterable[Record], query: Query) -> list[Record]:
+    """Return the records that match all conditions except the health filter."""
+    tags = frozenset(query.tags)
+    return [record for record in records if _matches(record, query, tags)]
+
+
+def has_health(candidate: Candidate, query: Query, offers: Offers) -> bool:
+    """Apply a query's health filter. A suspect spare does not count as passing or warning."""
+    if query.health == "any":
+        return True
+    role = offers[candidate].role
+    if query.health == "resolvable":
+        return role == "serving"
+    return candidate.health == query.health and not (candidate.is_suspect and role == "spare")
 
 
 def _matches(record: Record, query: Query, tags: frozenset[str]) -> bool:

@@ -321,12 +321,6 @@ def is_resolvable(record: Record) -> bool:
     return record.health in ("passing", "warning") and record.instance.weight != 0
 
 
-def resolvable(records: Iterable[Record]) -> list[Record]:
-    """Return the pickable instances, or the suspect instances if none is pickable."""
-    records = list(records)
-    return list(filter(is_pickable, records)) or list(filter(is_resolvable, records))
-
-
 def validate_service(name: str) -> ServiceName:
     """Return the canonical form of a service name, or raise ``Invalid`` if it is malformed."""
     service = valid_services.get(name)

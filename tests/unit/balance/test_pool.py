@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
 from waypost._balance import DEFAULT_POLICY, POLICIES, ServicePool, TrackedEndpoint
+from waypost._protocol.offers import serving
 from waypost.errors import Invalid, NoInstance
-from waypost.model import HEALTHS, Record, resolvable
+from waypost.model import HEALTHS, Record
 
 EVERY_POLICY = pytest.mark.parametrize("policy", POLICIES)
 
@@ -66,7 +67,7 @@ def test_unknown_policy_error_lists_valid_names() -> None:
 )
 def test_only_resolvable_instances_are_picked(policy: str, records: list[Record]) -> None:
     pool = pool_of(policy, records)
-    allowed = {r.instance.id for r in resolvable(records)}
+    allowed = {r.instance.id for r in serving(records, None)}
 
     if not allowed:
         no_instance_message(pool)

@@ -43,11 +43,6 @@ class _RecordHead(msgspec.Struct, array_like=True, gc=False):
 _unpack_head: Final = msgspec.msgpack.Decoder(_RecordHead).decode
 
 
-def version_of(row: Row) -> str:
-    """Return the version of a row's instance, without decoding tags and metadata."""
-    return _unpack_head(row).instance.version
-
-
 def by_version(rows: Iterable[Row]) -> dict[str, list[Row]]:
     """Group rows by the version of their instance, without decoding tags and metadata."""
     groups = defaultdict[str, list[Row]](list)

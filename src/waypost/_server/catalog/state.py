@@ -229,10 +229,6 @@ class Catalog:
         """Return a service's routing rule, which may exist while the service has no instances."""
         return self.routing_rules.get(name)
 
-    def routed_services(self) -> list[ServiceName]:
-        """Return the names of the services that have a routing rule."""
-        return list(self.routing_rules)
-
     @property
     def rules_revision(self) -> Revision:
         """The revision of the last change to any routing rule."""

@@ -2,10 +2,9 @@
 
 These APIs have no field for the version, so the metadata key ``version`` sets it.
 
-Consul and Nacos have one weight per instance, so a split replaces that weight in their lists. Some
-tools read an instance, change one field and register the result. The listed instance therefore has
-a note in its metadata, from which such a registration gets its own weight back. For the same
-reason, a spare (see ``_protocol.preference``) has a mark that explains why it looks unhealthy.
+Consul and Nacos have one weight per instance, so the equivalent weight replaces it in their lists.
+Some tools read an instance, change one field and register the result. The listed instance therefore
+has a note in its metadata, from which such a registration gets its own weight back.
 """
 
 from collections.abc import Mapping
@@ -16,7 +15,7 @@ from waypost.model._limits import TEXT_CHARS_MAX
 NOTE_KEY: Final = "waypost-split-weight"
 """The metadata key of the note. Its value is the listed weight, followed by the own weights."""
 SPARE_KEY: Final = "waypost-split-spare"
-"""The mark of a spare, which is a metadata key in Eureka and Nacos, and a check id in Consul."""
+"""The mark of a spare, which explains why Eureka lists it as ``UNKNOWN``."""
 
 
 def version_in(meta: Mapping[str, str]) -> str:
@@ -25,9 +24,17 @@ def version_in(meta: Mapping[str, str]) -> str:
     return version if len(version) <= TEXT_CHARS_MAX and version.isprintable() else ""
 
 
-def note_of(listed: int, *own: float) -> str:
-    """Return the note for an instance that is listed with another weight than its own."""
-    return ",".join(map(str, (listed, *own)))
+def listed_meta(listed: int, *own: float) -> dict[str, str]:
+    """Return the extra metadata of an instance that is listed with an equivalent weight."""
+    return {"weight": str(listed), NOTE_KEY: ",".join(map(str, (listed, *own)))}
+
+
+def own_meta(meta: dict[str, str]) -> dict[str, str]:
+    """Remove the pairs of ``listed_meta``, except for a weight that the client has changed."""
+    if NOTE_KEY not in meta:
+        return meta
+    listed = "weight", meta[NOTE_KEY].partition(",")[0]
+    return {key: value for key, value in meta.items() if key != NOTE_KEY and (key, value) != listed}
 
 
 def own_weights(weight: float | None, meta: Mapping[str, str | None] | None) -> list[float]:

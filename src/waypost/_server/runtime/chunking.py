@@ -9,12 +9,8 @@ import heapq
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
-from waypost._protocol.preference import Claim, Preference, claim_of
-from waypost._protocol.queries import select
-from waypost._protocol.routing import RoutingRule
-from waypost._server.catalog.rows import Row, pack, unpack
+from waypost._server.catalog.rows import Row
 from waypost._server.runtime.scheduler import Priority, Wakeup, scheduler
-from waypost.model import Query
 
 CHUNK_BYTES: Final = 65_536
 """The target size of a response chunk. It matches asyncio's default write buffer limit."""
@@ -96,27 +92,6 @@ async def sorted_cooperatively(
         runs[-1].append(item)
     runs[-1].sort(key=key)
     return heapq.merge(*runs, key=key)
-
-
-async def select_in_slices(
-    rows: Iterable[Row], query: Query, rule: RoutingRule | None = None
-) -> list[Row]:
-    """Return the rows that ``select`` would choose, working in time slices."""
-    chosen, undecided = list[tuple[str, Row]](), list[tuple[Claim, str, Row]]()
-    omits_spares = rule is not None and query.health == "resolvable"
-    preference = Preference(rule)
-    async for batch in cooperatively(batches(rows)):
-        for record in select(map(unpack, batch), query, rule):
-            instance, claim = record.instance, claim_of(record)
-            preference.add_claim(claim)
-            if omits_spares or (record.suspect and query.health != "any"):
-                undecided.append((claim, instance.id, pack(record)))
-            else:
-                chosen.append((instance.id, pack(record)))
-    async for claim, instance_id, row in cooperatively(undecided):
-        if preference.uses(claim) and (not omits_spares or preference.prefers(claim[0])):
-            chosen.append((instance_id, row))
-    return [row async for _, row in cooperatively(await sorted_cooperatively(chosen))]
 
 
 async def json_array(items: Iterable[bytes], start: bytes = b"[", end: bytes = b"]") -> list[bytes]:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
-from waypost._server.api.xds.endpoints import HEALTHY, endpoints_of
+from waypost._server.api.xds.endpoints import localities_of
 from waypost._server.runtime.chunking import at_once
 
 pytestmark = pytest.mark.virtual_time
@@ -42,8 +42,8 @@ async def test_every_api_returns_instances_whose_eviction_is_paused(server: Loca
     assert [each["status"] for each in application["instance"]] == ["UP"] * 3
     listed = await server.request("/nacos/v1/ns/instance/list?serviceName=orders&healthyOnly=true")
     assert len(listed.json()["hosts"]) == 3
-    endpoints = at_once(endpoints_of(node.catalog.records("orders")))
-    assert [each.health for each in endpoints] == [HEALTHY] * 3
+    localities = at_once(localities_of(node.catalog.records("orders"), None))
+    assert sum(len(each.endpoints) for each in localities) == 3
     assert "waypost_eviction_paused 3" in (await server.request("/metrics")).text
 
     await server.request("/eureka/apps/ORDERS/eureka", method="PUT")

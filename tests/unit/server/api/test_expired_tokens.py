@@ -14,9 +14,10 @@ from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.test_login import SESSION, log_in
 from waypost._protocol import wire
 from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.offers import serving
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost.model import is_pickable, resolvable
+from waypost.model import is_pickable
 
 pytestmark = pytest.mark.virtual_time
 
@@ -129,7 +130,7 @@ async def test_single_provider_of_each_api_outlives_its_token(
     await wait_until(lambda: node.node.eviction_pause.instances_kept == 6, "six instances are kept")
 
     assert len(catalog.service_names()) == 7
-    assert all(resolvable(catalog.records(name)) for name in catalog.service_names())
+    assert all(serving(catalog.records(name), None) for name in catalog.service_names())
     await administer(node, "revoke", "ci")
     assert not catalog.service_names()
 

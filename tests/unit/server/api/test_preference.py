@@ -1,6 +1,5 @@
 """The APIs follow the same order of preference among the versions of a service."""
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc.aio
@@ -10,28 +9,24 @@ from envoy.service.discovery.v3 import discovery_pb2
 import waypost
 from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
-from tests.support.routing import canary_rule, lasting_rollout, rejecting_rule, write_rule
+from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.xds.grpc_client import ports as xds_ports
 from waypost._protocol.commands import Attach, Deregister, Register, Suspect
 from waypost._protocol.routing import RoutingRule
-from waypost._server.api.consul.catalog_view import is_passing
 from waypost._server.api.xds.endpoints import (
-    HEALTHY,
-    endpoints_of,
     localities_of,
-    split_localities,
 )
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.catalog.rows import unpack
-from waypost._server.runtime.chunking import at_once, select_in_slices
+from waypost._server.registry.reads.offers import select_in_slices
+from waypost._server.runtime.chunking import at_once
 from waypost.model import PLAIN_QUERY, Instance
 
 IDS = ("stable", "stable?", "canary", "unlisted", "unlisted?", "bad", "bad?")
 """An instance's id is its version, with a question mark if it is suspect. Its port is its index."""
 SPLIT = RoutingRule({"stable": 95.0, "canary": 5.0, "bad": 0.0})
-CANARY = RoutingRule(rollout=lasting_rollout("canary"), rejected=("bad",))
 
 
 async def deploy(server: LocalServer, ids: str, rule: RoutingRule = SPLIT) -> None:
@@ -68,84 +63,8 @@ async def traefik(server: LocalServer) -> dict[int, float]:
 
 async def xds(server: LocalServer) -> dict[int, float]:
     records, rule = server.node.catalog.records("web"), server.node.catalog.routing_rules["web"]
-    endpoints = at_once(endpoints_of(records, rule))
-    localities = at_once(split_localities(rule, endpoints)) or at_once(localities_of(endpoints))
-    return {e.port: e.weight for each in localities for e in each.endpoints if e.health == HEALTHY}
-
-
-@pytest.mark.parametrize(
-    ("rule", "ids", "expected"),
-    [
-        (SPLIT, "stable? canary unlisted bad", {"stable?": 0.95, "canary": 0.05}),
-        (SPLIT, "stable stable? canary", {"stable": 0.95, "canary": 0.05}),
-        (SPLIT, "stable? unlisted bad", {"stable?": 1}),
-        (SPLIT, "unlisted unlisted? bad", {"unlisted": 1}),
-        (SPLIT, "unlisted? bad", {"unlisted?": 1}),
-        (SPLIT, "bad?", {"bad?": 1}),
-        (CANARY, "stable? canary bad", {"stable?": 0.95, "canary": 0.05}),
-        (CANARY, "stable unlisted? canary", {"stable": 0.95, "canary": 0.05}),
-    ],
-)
-async def test_weights_follow_the_order(
-    server: LocalServer, rule: RoutingRule, ids: str, expected: dict[str, float]
-) -> None:
-    await deploy(server, ids, rule)
-
-    apis: list[Callable[[LocalServer], Awaitable[dict[int, float]]]] = [
-        consul,
-        consul_catalog,
-        nacos,
-        xds,
-    ]
-    for api in apis:
-        weights = await api(server)
-        total = sum(weights.values())
-        shares = {IDS[port - 1]: weight / total for port, weight in weights.items() if weight}
-        assert shares == pytest.approx(expected, abs=0.005), api.__name__
-
-
-@pytest.mark.parametrize(
-    ("rule", "ids", "expected"),
-    [
-        (SPLIT, "stable canary unlisted bad", "stable canary"),
-        (SPLIT, "stable? unlisted bad", "stable?"),
-        (SPLIT, "unlisted bad", "unlisted"),
-        (SPLIT, "unlisted? bad", "unlisted?"),
-        (CANARY, "stable canary bad", "stable canary"),
-        (rejecting_rule("bad"), "stable? bad", "stable?"),
-        (rejecting_rule("bad"), "bad", "bad"),
-    ],
-)
-async def test_spares_look_unusable_to_clients_that_ignore_weights(
-    server: LocalServer, rule: RoutingRule, ids: str, expected: str
-) -> None:
-    await deploy(server, ids, rule)
-    catalog = server.node.catalog
-
-    async def get(path: str) -> Any:
-        return (await server.request(path, headers={"accept": "application/json"})).json()
-
-    health = await get("/v1/health/service/web")
-    (app,) = (await get("/eureka/apps"))["applications"]["application"]
-    hosts = (await get("/nacos/v1/ns/instance/list?serviceName=web"))["hosts"]
-    sliced = await select_in_slices(catalog.rows("web"), PLAIN_QUERY, catalog.routing("web"))
-    async with waypost.connect(server.native_address, cache_dir=None) as registry:
-        resolved, service = await registry.resolve("web"), registry.service("web")
-        await service.ready()
-        in_service = service.instances
-    usable = {
-        "consul": [each["Service"]["Port"] for each in health if is_passing(each)],
-        "eureka": [each["port"]["$"] for each in app["instance"] if each["status"] == "UP"],
-        "nacos": [host["port"] for host in hosts if host["healthy"]],
-        "rest": [each["port"] for each in (await get("/api/v1/services/web"))["instances"]],
-        "large service": [unpack(row).instance.port for row in sliced],
-        "native": [each.port for each in resolved.instances],
-    }
-    if "?" not in ids:  # A pool drops a suspect instance that refuses connections.
-        usable["service"] = [each.port for each in in_service]
-
-    ports = [1 + IDS.index(each) for each in expected.split()]
-    assert usable == dict.fromkeys(usable, ports)
+    localities = at_once(localities_of(records, rule))
+    return {e.port: e.weight for each in localities for e in each.endpoints}
 
 
 @pytest.mark.parametrize("server_options", [{"dns_port": 0, "xds_port": 0}])

@@ -21,6 +21,7 @@ from waypost._protocol.commands import (
     decode_part,
 )
 from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
@@ -31,7 +32,7 @@ from waypost._server.registry.sessions.eviction_pause import PAUSE_NS
 from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions, PortState
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.writes.cluster_time import ClusterClock
-from waypost.model import Instance, resolvable
+from waypost.model import Instance
 
 S = 1_000_000_000
 PAUSE_S = PAUSE_NS // S
@@ -164,7 +165,7 @@ class Cluster:
             self.run(1)
 
     def usable(self, service: str) -> int:
-        return len(resolvable(self.catalog.records(service)))
+        return len(serving(self.catalog.records(service), None))
 
     def registered(self, service: str) -> int:
         return len(self.catalog.rows(service))

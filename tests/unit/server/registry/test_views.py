@@ -111,7 +111,6 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "catalog.shows_check_results": lambda v: v.catalog.shows_check_results() and SECRET,
     "catalog.shows_checks": lambda v: v.catalog.shows_checks(SECRET) and SECRET,
     "catalog.service_names": lambda v: v.catalog.service_names(),
-    "catalog.routed_services": lambda v: v.catalog.routed_services(),
     "catalog.lane_names": lambda v: v.catalog.lane_names(),
     "catalog.check_on": lambda v: v.catalog.check_on(SECRET, SECRET),
     "catalog.events": lambda v: v.catalog.events.latest,

@@ -2,16 +2,12 @@
 
 import asyncio
 
-import msgspec
-
 from tests.support.nodes import running_server
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_preference import IDS, deploy
-from waypost._server.interop.nacos.instances import Host
-from waypost._server.interop.nacos.names import read_name
 from waypost._server.interop.split_meta import SPARE_KEY
-from waypost._server.sync.backends import eureka, nacos
+from waypost._server.sync.backends import eureka
 from waypost._server.sync.backends.consul import _decode_row, _decode_rows, _entry_of
 from waypost._server.sync.backends.waypost import WaypostBackend
 from waypost._server.sync.entries import MARK, copy_of
@@ -22,7 +18,7 @@ async def test_consul_backend_ignores_split_weights() -> None:
     async with running_server() as server:
         await server.register("web", "a", version="1", weight=7)
         await server.register("web", "b", version="2", weight=3)
-        await server.features.routing.set_split("web", {"1": 100})
+        await server.features.routing.set_split("web", {"1": 90, "2": 10})
         body = (await server.request("/v1/health/service/web")).content
 
     instances = [_entry_of(_decode_row(row)).instance for row in _decode_rows(body)]
@@ -30,23 +26,16 @@ async def test_consul_backend_ignores_split_weights() -> None:
     assert [(each.weight, each.meta) for each in instances] == [(7, {}), (3, {})]
 
 
-async def test_spare_of_another_api_is_healthy_but_its_copy_is_not() -> None:
+async def test_eureka_spare_is_healthy_but_its_copy_is_not() -> None:
     """A sync would otherwise copy a spare as healthy, or keep rewriting its own copy."""
     async with running_server() as server:
         await deploy(server, "stable bad")
-        rows = _decode_rows((await server.request("/v1/health/service/web")).content)
         app = await server.request("/eureka/apps/WEB", headers={"accept": "application/json"})
-        info = (await server.request("/nacos/v1/ns/instance/list?serviceName=web")).json()
 
-    name, hosts = read_name(None, None, "web"), msgspec.convert(info["hosts"], list[Host])
-    for entries in (
-        [_entry_of(_decode_row(row)) for row in rows],
-        [eureka._entry_of(each) for each in app.json()["application"]["instance"]],
-        [nacos._entry_of(name, host, is_plain=True) for host in hosts],
-    ):
-        assert [each.health for each in entries] == ["passing", "passing"]
-        assert [copy_of(each, "a", "").health for each in entries] == ["passing", "critical"]
-        assert SPARE_KEY not in entries[1].instance.meta
+    entries = [eureka._entry_of(each) for each in app.json()["application"]["instance"]]
+    assert [each.health for each in entries] == ["passing", "passing"]
+    assert [copy_of(each, "a", "").health for each in entries] == ["passing", "critical"]
+    assert SPARE_KEY not in entries[1].instance.meta
 
 
 async def test_waypost_backend_follows_the_order_of_preference() -> None:

@@ -34,7 +34,7 @@ from waypost._server.api.consul.names import (
     with_extras,
     without_extras,
 )
-from waypost._server.interop.split_meta import NOTE_KEY, own_weights, version_in
+from waypost._server.interop.split_meta import NOTE_KEY, own_meta, own_weights, version_in
 from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, full_name
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
@@ -666,8 +666,7 @@ def _with_own_weights(form: ServiceForm) -> ServiceForm:
     weights = form.weights
     if weights is not None and len(own := own_weights(weights.passing, form.meta)) == 2:
         weights = WeightsForm(int(own[0]), int(own[1]))
-    meta = {key: value for key, value in form.meta.items() if key != NOTE_KEY}
-    return msgspec.structs.replace(form, weights=weights, meta=meta)
+    return msgspec.structs.replace(form, weights=weights, meta=own_meta(form.meta))
 
 
 def _are_weights(form: ServiceForm) -> bool:

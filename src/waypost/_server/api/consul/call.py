@@ -6,7 +6,6 @@ either reject an index of 0 or interpret it as "nothing changed".
 
 import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
-from itertools import chain
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -19,10 +18,9 @@ from waypost._server.api.consul.blocking_queries import DigestTable, Topic
 from waypost._server.api.consul.bodies import decode
 from waypost._server.api.consul.catalog_view import CatalogView
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.consul.filters import Datum, Test, parse
+from waypost._server.api.consul.filters import Test, parse
 from waypost._server.api.consul.names import service_id_of
 from waypost._server.api.consul.query import ConsulQuery
-from waypost._server.api.consul.splits import encode_split, reweighted
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.request import Request
@@ -40,7 +38,7 @@ from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.restores import RECENT
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.runtime.chunking import cooperatively, json_array
+from waypost._server.runtime.chunking import json_array
 from waypost.errors import (
     TooStale,
     Unavailable,
@@ -64,16 +62,7 @@ Clients convert the age to nanoseconds in a 64-bit integer, which a larger value
 """
 _GONE: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
-_RENDERED_MAX: Final = 2_000
-"""The size of the largest service whose rendered entries are cached for use by other filters.
-
-Rendered entries take much memory, and freeing them cannot be done in slices.
-"""
-_RENDERED_BYTES: Final = 3_000
-"""The approximate memory overhead of a rendered entry."""
-
 Build = Callable[[], Awaitable[list[bytes]]]
-Render = Callable[[CatalogView, str], Awaitable[Iterable[Datum]]]
 _T = TypeVar("_T")
 encode_json: Final = msgspec.json.Encoder().encode
 
@@ -340,30 +329,15 @@ class Call(msgspec.Struct):
         return response_of(parts, JSON, self.headers(index))
 
     async def reply_entries(
-        self, index: Revision, name: str, sites: list[ConsulState], render: Render, test: Test
+        self, index: Revision, name: str, sites: list[ConsulState], endpoint: str, build: Build
     ) -> Response:
-        """Respond with the entries of a service that pass ``test``.
+        """Respond with an endpoint's list for one service.
 
         The body is built once for all principals with the same access to the service.
         """
         query = self.query
         selection = query.selection if query.is_narrowed else query.is_set("passing")
         seen = [site.service_key(name, self.namespace) for site in sites]
-
-        async def build() -> list[bytes]:
-            entries = [await self._entries(site, name, render, sites) for site in sites]
-            chosen = (each if each and test(each) else None for each in chain(*entries))
-            omits_unused = render is CatalogView.health_entries and query.is_set("passing")
-            rule = sites[0].reads.catalog.routing(name) if sites and name != OWN_SERVICE else None
-            if len(sites) > 1:
-                location = self.reads.across_sites().locate(name)
-                rule = location.rule
-                chosen = (
-                    reweighted(each, location.weights, test, self.namespace) for each in chosen
-                )
-            if rule is None:
-                return await encode_array(chosen)
-            return await encode_split(rule, chosen, test, self.namespace, omits_unused=omits_unused)
 
         def version() -> Version:
             if sites == [self.state]:
@@ -372,34 +346,8 @@ class Call(msgspec.Struct):
 
         # Filtered queries have their own lanes, so that they cannot delay the usual query.
         lane = name, query.is_narrowed and self.state.audience
-        parts = await self._shared((render, selection, *seen), version, build, lane)
+        parts = await self._shared((endpoint, selection, *seen), version, build, lane)
         return response_of(parts, JSON, self.headers(index))
-
-    async def _entries(
-        self, site: ConsulState, name: str, render: Render, sites: list[ConsulState]
-    ) -> Iterable[Datum]:
-        """Render a service's entries at one site. Filtered queries share those of a small one."""
-        view = site.view(self.namespace)
-        # Suspect instances are normally reported as passing if no healthy instance exists. That
-        # fallback is disabled for the local site if other sites also provide instances.
-        view.falls_back_to_suspects = len(sites) == 1 or not site.sites
-        if name == OWN_SERVICE or not self.query.is_narrowed:
-            return await render(view, name)
-        rows = site.reads.catalog.rows(name)
-        if len(rows) > _RENDERED_MAX:
-            return await render(view, name)
-
-        async def build() -> tuple[list[Datum], int]:
-            entries: list[Datum] = [each async for each in cooperatively(await render(view, name))]
-            return entries, len(entries) * _RENDERED_BYTES + 4 * sum(map(len, rows))
-
-        key = (
-            "rendered",
-            render,
-            site.service_key(name, self.namespace),
-            view.falls_back_to_suspects,
-        )
-        return await site.responses.get(key, lambda: site.service_version(name), build, key)
 
     async def _shared(
         self, key: Hashable, version: Callable[[], Version], build: Build, lane: Hashable

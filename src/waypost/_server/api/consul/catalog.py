@@ -44,10 +44,10 @@ from waypost._server.api.consul.filters import (
     has_pairs,
     wanted_meta,
 )
+from waypost._server.api.consul.lookups import Lookup
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
-from waypost._server.interop.split_meta import SPARE_KEY
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.namespaces import short_name
 from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
@@ -93,7 +93,7 @@ async def _matching_services(call: Call, test: Test) -> list[bytes]:
     async for name in cooperatively((OWN_SERVICE, *catalog.service_names())):
         if name != OWN_SERVICE and not call.lists(name):
             continue
-        entries = cooperatively(await view.catalog_entries(name))
+        entries = cooperatively(await view.entries(name, CatalogView.catalog_entry))
         if tags := {tuple(each["ServiceTags"]) async for each in entries if test(each)}:
             shown = rows[name][0] if name in rows and catalog.shows(name) else dotted_name(name)
             listed[_respelled(call, name, shown)] = sorted(set[str]().union(*tags))
@@ -113,7 +113,8 @@ async def service(call: Call) -> Response:
         raise ConsulError(400, "Missing service name")
     test = flat_test(call.query, call.filter(FLAT_FIELDS))
     index, name, sites = await call.read_service(service_of(call.rest, call.namespace))
-    return await call.reply_entries(index, name, sites, CatalogView.catalog_entries, test)
+    lookup = Lookup(call, name, sites, CatalogView.catalog_entry)
+    return await call.reply_entries(index, name, sites, "catalog", partial(lookup.encode, test))
 
 
 async def nodes(call: Call) -> Response:
@@ -244,8 +245,7 @@ async def _register(call: Call, form: RegisterForm) -> None:
     placed = dict[str, tuple[str, str]]()
     later = [] if form.service is None else _service_commands(call, form, form.service, placed)
     for each in (*([form.check] if form.check is not None else []), *form.checks):
-        # A tool that copies a listed instance must not store the check of a spare.
-        if each.is_empty or each.checkid.startswith(f"{SPARE_KEY}:"):
+        if each.is_empty:
             continue
         of_check = await _check_commands(call, form.node, each, placed)
         if each.serviceid or each.status == "passing":

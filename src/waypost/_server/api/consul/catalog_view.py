@@ -10,16 +10,12 @@ rotation.
 
 An instance is shown with its node's checks and its own checks. If its provider reports it as
 unhealthy or the registry suspects it, a synthetic check gives the reason. Draining is shown as
-Consul's maintenance mode. As a result, ``?passing`` returns the same instances as
-``preference.called``, except for those in the warning state.
-
-A spare has one more critical check, but only under ``/v1/health``. Providers such as Nomad read
-their own checks under ``/v1/agent``, and would restart a task that fails there.
+Consul's maintenance mode. A suspect instance that gets calls is shown as passing.
 """
 
 import ipaddress
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
@@ -27,8 +23,8 @@ from typing import Any, Final
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
+from waypost._protocol.offers import Offers
 from waypost._protocol.overrides import WHY_OPERATOR
-from waypost._protocol.preference import WHY_SPARE, Preference
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.names import (
     Extras,
@@ -41,17 +37,17 @@ from waypost._server.api.consul.names import (
 )
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.transactions import IMPLIED_REVISION
-from waypost._server.interop.split_meta import SPARE_KEY
+from waypost._server.interop.split_meta import listed_meta
 from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.registry.reads.offers import offers_of
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
-from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
 from waypost.model import (
     Instance,
     Record,
     Revision,
     ServiceName,
-    is_resolvable,
 )
 
 _KNOWN_MAX: Final = 4_096
@@ -62,16 +58,6 @@ The limit bounds memory use when the catalog is large.
 _NAMESPACE: Final = uuid.UUID("6f1ad3c3-5a0b-4b4e-9d8e-3f6f0f5b3a10")
 MAINTENANCE: Final = "_service_maintenance:"
 _PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
-
-
-class ServiceEntry(dict[str, Any]):
-    """A rendered instance in the list of a service, with the record that it shows."""
-
-    __slots__ = ("record",)
-
-    def __init__(self, record: Record, fields: dict[str, Any]) -> None:
-        super().__init__(fields)
-        self.record = record
 
 
 @lru_cache(1)  # The servers rarely change.
@@ -240,11 +226,10 @@ class CatalogView:
 
     __slots__ = (
         "_catalog",
-        "_preferences",
         "_servers",
-        "falls_back_to_suspects",
         "namespace",
         "nodes",
+        "offers",
     )
 
     def __init__(
@@ -258,9 +243,8 @@ class CatalogView:
         self._catalog = catalog
         self._servers = servers
         self.nodes = NodesView(catalog, servers, datacenter)
-        self._preferences: dict[ServiceName, Preference] = {}
-        self.falls_back_to_suspects = True
-        """Whether to report suspect instances as passing if no instance precedes them."""
+        self.offers: dict[ServiceName, Offers] = {}
+        """The offers that decide which suspect instances are shown as passing."""
 
     # Selecting instances
 
@@ -270,57 +254,47 @@ class CatalogView:
             return []
         # Sort the encoded rows, because freeing many decoded records at once blocks the event loop.
         places: list[tuple[str, str, Row]] = []
-        preference = Preference(self._catalog.routing(service))
-        async for row in cooperatively(self._catalog.rows(service)):
+        rule, rows, has_suspect = self._catalog.routing(service), self._catalog.rows(service), False
+        async for row in cooperatively(rows):
             record = unpack(row)
-            preference.add(record)
+            has_suspect |= record.suspect
             places.append((node_of(record.instance), service_id_of(record.instance), row))
-        self._preferences[service] = preference
+        if has_suspect:
+            self.offers[service] = await in_slices(offers_of(rule, rows))
         return (unpack(row) for *_, row in await sorted_cooperatively(places))
 
     def _is_fallback(self, record: Record) -> bool:
         """Return True if a suspect instance is returned when a client resolves its service."""
         service = record.instance.service
-        if not self.falls_back_to_suspects or not record.suspect:
+        if not record.suspect:
             return False
-        if service not in self._preferences:
+        if service not in self.offers:
             rule, records = self._catalog.routing(service), self._catalog.records(service)
-            self._preferences[service] = Preference(rule, records)
-        return self._preferences[service].is_resolvable(record)
+            self.offers[service] = Offers(rule, records)
+        return self.offers[service].serves(record)
 
     # Services
 
-    async def health_entries(self, service: str) -> Iterable[dict[str, Any]]:
-        """Render a service for ``health/service``, with the node and checks of each instance."""
-        if service == OWN_SERVICE:
+    async def entries(self, service: str, render: "Render") -> Iterable[dict[str, Any]]:
+        """Render all instances of a service with their own weights."""
+        if service != OWN_SERVICE:
+            return (render(self, record, None) for record in await self.records(service))
+        if render is CatalogView.health_entry:
             return self.server_entries()
-        return (
-            ServiceEntry(
-                record,
-                {
-                    "Node": self.nodes.of(record.instance),
-                    "Service": self.service(record),
-                    "Checks": self.checks(record),
-                },
-            )
-            for record in await self.records(service)
-        )
+        return [flat(each["Node"], each["Service"]) for each in self.server_entries()]
+
+    def health_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
+        """Render an instance for ``health/service``, with its node and its checks."""
+        node, service = self.nodes.of(record.instance), self.service(record, weight)
+        return {"Node": node, "Service": service, "Checks": self.checks(record)}
+
+    def catalog_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
+        """Render an instance for ``catalog/service``, as one flat object."""
+        return flat(self.nodes.of(record.instance), self.service(record, weight))
 
     def server_entries(self) -> list[dict[str, Any]]:
         """Render the registry servers for ``health/service``."""
         return [self._server_entry(name, address) for name, address in self._servers]
-
-    async def catalog_entries(self, service: str) -> Iterable[dict[str, Any]]:
-        """Render a service for ``catalog/service``, with one flat object per instance."""
-        if service == OWN_SERVICE:
-            return [
-                flat(self.nodes.shown(name), self._server(address))
-                for name, address in self._servers
-            ]
-        return (
-            ServiceEntry(record, flat(self.nodes.of(record.instance), self.service(record)))
-            for record in await self.records(service)
-        )
 
     async def service_checks(self, service: str) -> Iterable[dict[str, Any]]:
         """Render the checks of a service's instances.
@@ -328,11 +302,18 @@ class CatalogView:
         An instance without checks produces an empty dict, so that the caller can pause.
         """
         records = await self.records(service)
-        return (each for record in records for each in self._listed_checks(record) or [{}])
+        return (each for record in records for each in self.own_checks(record) or [{}])
 
-    def service(self, record: Record) -> dict[str, Any]:
-        """Render an instance in the format of the catalog endpoints."""
-        return _in_catalog(self._service(record), _created_at(record), record.revision)
+    def service(self, record: Record, weight: float | None = None) -> dict[str, Any]:
+        """Render an instance for the catalog endpoints, with an equivalent weight if it has one."""
+        shown = self._service(record)
+        if weight is not None:
+            shown["Meta"] = {
+                **shown["Meta"],
+                **listed_meta(int(weight), *shown["Weights"].values()),
+            }
+            shown["Weights"] = dict.fromkeys(shown["Weights"], int(weight))
+        return _in_catalog(shown, _created_at(record), record.revision)
 
     def agent_service(self, record: Record) -> dict[str, Any]:
         """Render an instance in the format of the agent endpoints."""
@@ -434,24 +415,6 @@ class CatalogView:
             shown.append(doubt)
         return shown
 
-    async def listed_checks(self, record: Record) -> list[dict[str, Any]]:
-        """Render an instance's checks for consumers, to whom a spare must look unusable."""
-        service = record.instance.service
-        if service not in self._preferences and self._catalog.routing(service) is not None:
-            await self.records(service)
-        return self._listed_checks(record)
-
-    def _listed_checks(self, record: Record) -> list[dict[str, Any]]:
-        shown = self.own_checks(record)
-        return [*shown, spare_check(record, self.namespace)] if self.is_spare(record) else shown
-
-    def is_spare(self, record: Record) -> bool:
-        """Return True if an instance is a spare. ``records`` must have read its service."""
-        if not self.falls_back_to_suspects:  # Other sites have better instances.
-            return is_resolvable(record) and not record.suspect
-        preference = self._preferences.get(record.instance.service)
-        return preference is not None and preference.is_spare(record)
-
     def stored(self, record: Record) -> tuple[CheckState, ...]:
         """Return the checks that were registered for an instance."""
         return self._catalog.checks.own((record.instance.service, record.instance.id))
@@ -488,6 +451,10 @@ class CatalogView:
         )
 
 
+Render = Callable[[CatalogView, Record, float | None], dict[str, Any]]
+"""``CatalogView.health_entry`` or ``CatalogView.catalog_entry``."""
+
+
 def check(
     state: CheckState, node: str, record: Record | None = None, namespace: Namespace = NO_NAMESPACE
 ) -> dict[str, Any]:
@@ -512,15 +479,6 @@ def check(
         "ModifyIndex": state.revision,
         **external_of(stored),
     }
-
-
-def spare_check(record: Record, namespace: Namespace) -> dict[str, Any]:
-    """Render the check that keeps consumers from calling a spare."""
-    instance = record.instance
-    check_id = f"{SPARE_KEY}:{service_id_of(instance)}"
-    return _synthetic_check(
-        node_of(instance), check_id, "Waypost split", "critical", "", WHY_SPARE, record, namespace
-    )
 
 
 def _synthetic_check(

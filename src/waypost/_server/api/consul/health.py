@@ -1,16 +1,15 @@
 """Handlers for ``/v1/health``, which lists service health and individual checks."""
 
 from collections.abc import Iterable
+from functools import partial
 from itertools import chain
 from typing import Final
 
-from waypost._server.api.consul.call import Call, encode_json
+from waypost._server.api.consul.call import Call, encode_array, encode_json
 from waypost._server.api.consul.catalog_view import (
     CatalogView,
     check,
     has_meta,
-    is_passing,
-    spare_check,
 )
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import (
@@ -22,6 +21,7 @@ from waypost._server.api.consul.filters import (
     entry_test,
     wanted_meta,
 )
+from waypost._server.api.consul.lookups import Lookup
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Response
@@ -37,20 +37,18 @@ async def service(call: Call) -> Response:
     """List the instances of a service, each with its node and its checks."""
     name = _name(call)
     test = entry_test(call.query, call.filter(ENTRY_FIELDS))
-    is_strict = call.query.is_set("passing")
-
-    def chosen(entry: Datum) -> bool:
-        return test(entry) and (not is_strict or is_passing(entry))
-
+    only_passing = call.query.is_set("passing")
     index, name, sites = await call.read_service(name)
-    return await call.reply_entries(index, name, sites, CatalogView.health_entries, chosen)
+    lookup = Lookup(call, name, sites, CatalogView.health_entry)
+    build = partial(lookup.encode, test, only_passing=only_passing)
+    return await call.reply_entries(index, name, sites, "health", build)
 
 
 def cached_entries(
     state: ConsulState, name: str, namespace: Namespace, *, is_passing: bool
 ) -> bytes | None:
     """Return the unfiltered body that ``service`` has built, if it is current and not large."""
-    key = CatalogView.health_entries, is_passing, state.service_key(name, namespace)
+    key = "health", is_passing, state.service_key(name, namespace)
     parts: list[bytes] | None = state.responses.find(key, *state.service_version(name))
     return parts[0] if parts is not None and len(parts) == 1 else None
 
@@ -67,7 +65,7 @@ async def node(call: Call) -> Response:
             return [b"[]"]
         own: list[_Encoded] = []
         async for record in cooperatively(records):
-            own += _encoded(await view.listed_checks(record), test)
+            own += _encoded(view.own_checks(record), test)
         return await _array(_encoded(view.node_checks(name), test), own)
 
     return await call.reply_shared(index, build, call.state.checks)
@@ -78,7 +76,12 @@ async def checks(call: Call) -> Response:
     name = _name(call)
     test = _check_test(call)
     index, name, sites = await call.read_service(name)
-    return await call.reply_entries(index, name, sites, CatalogView.service_checks, test)
+
+    async def build() -> list[bytes]:
+        by_site = [await site.view(call.namespace).service_checks(name) for site in sites]
+        return await encode_array(each if each and test(each) else None for each in chain(*by_site))
+
+    return await call.reply_entries(index, name, sites, "checks", build)
 
 
 async def state(call: Call) -> Response:
@@ -106,11 +109,6 @@ async def state(call: Call) -> Response:
             async for record in cooperatively(await call.state.by_failing.find(True)):
                 if call.lists(record.instance.service):
                     others += encoded(view.own_checks(record))
-            async for name in cooperatively(filter(call.lists, catalog.routed_services())):
-                async for record in cooperatively(await view.records(name)):
-                    others += encoded(
-                        [spare_check(record, call.namespace)] if view.is_spare(record) else []
-                    )
         else:
             async for name, _ in cooperatively(await view.nodes.all()):
                 of_nodes += encoded(view.node_checks(name))

@@ -14,7 +14,7 @@ from waypost._server.catalog.rows import Row, pack
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, own_records
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Record, is_lane, resolvable
+from waypost.model import Record, is_lane, is_resolvable
 
 INDEXED_MAX: Final = 50_000
 """The maximum number of instances for which the reverse lookup index is built.
@@ -170,10 +170,8 @@ class CatalogView:
         if self._reads.catalog.services.instance_count > INDEXED_MAX:
             self.close()
             return []
-        by_service: dict[str, list[Record]] = {}
-        for record in self._by_address.find_at_once(address):
-            by_service.setdefault(record.instance.service, []).append(record)
-        return [service for service, records in by_service.items() if resolvable(records)]
+        usable = filter(is_resolvable, self._by_address.find_at_once(address))
+        return list(dict.fromkeys(record.instance.service for record in usable))
 
     def close(self) -> None:
         self._by_address.close()

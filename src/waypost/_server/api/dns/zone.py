@@ -12,13 +12,12 @@ regardless of their age, because stale instances are more useful than no answer.
 This module does no I/O. Size limits, ordering and caching are handled in ``replies``.
 """
 
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
 import msgspec
 
-from waypost._protocol.preference import SHARED, resolvable, shares_among, tier_of, tiers_of
+from waypost._protocol.offers import Offer, candidate_of
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.service_hosts import Candidate
 from waypost._server.api.dns import message
@@ -60,12 +59,12 @@ from waypost._server.api.dns.names import (
     read_host,
 )
 from waypost._server.api.dns.settings import DnsSettings
-from waypost._server.catalog.rows import Row, by_version, confirmed, unpack
+from waypost._server.catalog.rows import Row
 from waypost._server.registry.namespaces import DnsScope, full_name
+from waypost._server.registry.reads.offers import offers_for, sample_of
 from waypost._server.registry.reads.own_service import OWN_SERVICE
-from waypost._server.registry.reads.split_weights import fractions_of, weights_of
-from waypost._server.runtime.chunking import Steps, at_once, batches
-from waypost.model import Record, dotted_name, is_pickable, namespace_of
+from waypost._server.runtime.chunking import Steps, at_once
+from waypost.model import Record, dotted_name, namespace_of
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 """The maximum age of this node's data for which the node may still answer NXDOMAIN.
@@ -322,11 +321,9 @@ class Zone:
         """Build the answer from the instances that exist when the first step runs."""
         limit, tag = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX, candidate.tag
         rule, rows = self._known.routing(candidate.service), self._known.rows(candidate.service)
-        if rule is None:
-            records = yield from self._sample(rows, tag, limit)
-        else:
-            records = yield from self._best_records(rule, rows, confirmed, tag, limit)
-            records = records or (yield from self._best_records(rule, rows, iter, tag, limit))
+        start = int(self._random() * len(rows)) if len(rows) > SPLIT_RECORDS_MAX else 0
+        rows = rows[start:] + rows[:start]
+        records = yield from sample_of(rule, rows, tag, limit, SPLIT_RECORDS_MAX)
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
             answer = yield from self._service_answer(question, records, rule, ttl_s)
@@ -335,76 +332,25 @@ class Zone:
         answer = msgspec.structs.replace(answer, services=names, considered=len(rows))
         return self._servfail_if_incomplete(answer)
 
-    def _best_records(
-        self,
-        rule: RoutingRule,
-        among: list[Row],
-        select: Callable[[list[Row]], Iterable[Row]],
-        tag: str,
-        limit: int,
-    ) -> Steps[list[Record]]:
-        """Return records of the best tier of versions that has a usable instance.
-
-        ``select`` filters each batch of rows, so that the filtering can pause too.
-        """
-        groups: dict[str, list[Row]] = {}
-        for batch in batches(among):
-            for version, rows in by_version(select(batch)).items():
-                groups.setdefault(version, []).extend(rows)
-            yield
-        for tier in tiers_of(rule, groups):
-            if tier_of(rule, tier[0]) == SHARED:
-                records = resolvable((yield from self._split_records(rule, groups, tag)), rule)
-            else:
-                rows = [row for version in tier for row in groups[version]]
-                records = yield from self._sample(rows, tag, limit)
-            if records:
-                return records
-        return []
-
-    def _sample(self, rows: list[Row], tag: str, limit: int) -> Steps[list[Record]]:
-        """Return up to ``limit`` usable records, starting at a random row if there are more."""
-        start = int(self._random() * len(rows)) if len(rows) > limit else 0
-        return _usable(rows[start:] + rows[:start], tag, limit)
-
-    def _split_records(
-        self, rule: RoutingRule, groups: Mapping[str, list[Row]], tag: str
-    ) -> Steps[list[Record]]:
-        """Return usable records that fit in an answer, dividing the room by the versions' shares.
-
-        Each version is sampled separately, because a sample of all instances could miss one.
-        """
-
-        def shares_of(versions: Iterable[str]) -> dict[str, float]:
-            return shares_among(rule, {version: len(groups[version]) for version in versions})
-
-        shares = shares_of(groups)
-        usable: dict[str, list[Record]] = {}
-        # A version's room depends on the larger versions that are usable, so those come first.
-        for version in sorted(shares, key=shares.__getitem__, reverse=True):
-            room = _room(shares_of([*usable, version])[version])
-            if records := (yield from self._sample(groups[version], tag, room)):
-                usable[version] = records
-        return [
-            record
-            for version, share in shares_of(usable).items()
-            for record in usable[version][: _room(share)]
-        ]
-
     def _service_answer(
         self, question: Question, records: list[Record], rule: RoutingRule | None, ttl_s: int
     ) -> Steps[ZoneAnswer]:
+        # The instances in the answer divide all calls, also if they are only a sample.
+        candidates = list(map(candidate_of, records))
+        offers = yield from offers_for(rule, candidates)
         if question.kind == SRV:
-            items = yield from self._srv_records(question, records, rule, ttl_s)
+            items = yield from self._srv_records(
+                question, records, offers.rounded(candidates), ttl_s
+            )
             return self._positive(question, items)
-        fractions = rule and (yield from fractions_of(rule, _candidates(records)))
         shares: dict[bytes, float] = {}
         aliases: dict[bytes, float] = {}
-        for record, share in zip(records, fractions or map(_share, records), strict=True):
+        for record, candidate in zip(records, candidates, strict=True):
             yield
-            host = read_host(record.instance.host)
-            if not share:
-                continue
+            host, share = (
+                read_host(record.instance.host),
+                offers[candidate].weight or _share(record),
+            )
             if isinstance(host, bytes):
                 shares[host] = shares.get(host, 0) + share
             elif host is not None:
@@ -421,21 +367,19 @@ class Zone:
         return self._positive(question, items, takes_one=True)
 
     def _srv_records(
-        self, question: Question, records: list[Record], rule: RoutingRule | None, ttl_s: int
+        self, question: Question, records: list[Record], offers: Iterable[Offer], ttl_s: int
     ) -> Steps[tuple[DnsRecord, ...]]:
         """Build an SRV record for each instance, with its address as an additional record."""
         size = self.names.below(question.labels)
         domain = write_name(question.labels[-size:])
         at = question.offset_of(size)
         to_domain = bytes((0xC0 | at >> 8, at & 0xFF))
-        weights = rule and (yield from weights_of(rule, _candidates(records)))
-        scale = _COARSE if weights else _scale_of(records)
+        own_scale = _scale_of(records)
         items: list[DnsRecord] = []
-        for record, share in zip(records, weights or map(_share, records), strict=True):
+        for record, offer in zip(records, offers, strict=True):
             yield
             host = read_host(record.instance.host)
-            # A record with a weight of 0 would still receive calls (RFC 2782), so it is omitted.
-            if host is None or not share:
+            if host is None or not offer.is_listed:
                 continue
             if isinstance(host, bytes):
                 label = hex_label(host)
@@ -444,6 +388,7 @@ class Zone:
                 target, extra = head + domain, write_record(head + to_domain, kind, ttl_s, host)
             else:
                 target, extra = write_name(host), b""
+            share, scale = (offer.weight, _COARSE) if offer.weight else (_share(record), own_scale)
             weight = min(max(round(share * scale), 1), WEIGHT_MAX)
             port = record.instance.port
             items.append(
@@ -576,34 +521,8 @@ def _within(scope: DnsScope, candidates: tuple[Candidate, ...]) -> tuple[Candida
     return tuple(found)
 
 
-def _usable(rows: list[Row], tag: str, limit: int) -> Steps[list[Record]]:
-    """Return up to ``limit`` resolvable records, with ``tag`` in any case if it is set."""
-    pickable, suspect = list[Record](), list[Record]()
-    for batch in batches(rows):
-        for record in map(unpack, batch):
-            if tag and tag not in map(str.lower, record.instance.tags):
-                continue
-            if is_pickable(record):
-                pickable.append(record)
-                if len(pickable) == limit:
-                    return pickable
-            elif record.suspect and not pickable:
-                suspect.append(record)
-        yield
-    return pickable or resolvable(suspect, None)[:limit]
-
-
-def _room(share: float) -> int:
-    """Return the number of records for a version with this fraction of the calls."""
-    return math.ceil(share * SPLIT_RECORDS_MAX)
-
-
-def _candidates(records: list[Record]) -> list[tuple[str, float]]:
-    return [(record.instance.version, _share(record)) for record in records]
-
-
 def _share(record: Record) -> float:
-    """Return an instance's weight for DNS answers.
+    """Return an instance's own weight as Consul shows it.
 
     The default weight is 1. An instance in the warning state has a weight of at most 1.
     """

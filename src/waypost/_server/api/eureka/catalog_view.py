@@ -31,7 +31,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.commands import Deregister
-from waypost._protocol.preference import Preference
+from waypost._protocol.offers import Candidate, Offers, candidate_of
 from waypost._server.api.eureka.vip_addresses import (
     addresses_of,
     full_address,
@@ -61,11 +61,13 @@ from waypost._server.registry.namespaces import (
     is_listed,
     short_name,
 )
+from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import (
     cooperatively,
+    in_slices,
     joined,
     json_array,
     sorted_cooperatively,
@@ -351,11 +353,10 @@ class CatalogView:
         record = (self._reads.catalog.service(service) or {}).get(instance_id)
         if record is None:
             return None
-        # A suspect instance is reported as UP only if no instance precedes it. The
-        # service's other instances therefore only need to be loaded if this instance is suspect.
+        # A spare sees itself as UP, so the other instances matter only to a suspect one.
         catalog = self._reads.catalog
         others = catalog.records(service) if record.suspect else ()
-        is_used = Preference(catalog.routing(service), others).is_resolvable(record)
+        is_used = Offers(catalog.routing(service), others).serves(record)
         encoded = encode(self._info(record, is_resolvable=is_used), form)
         return encoded if form == "xml" else b'{"instance":%b}' % encoded
 
@@ -426,23 +427,27 @@ class CatalogView:
             return None
         if before is not None and before.revision >= revision:
             return before
-        records, preference = dict[InstanceId, Record](), Preference(catalog.routing(service))
+        records, candidates = dict[InstanceId, Record](), list[Candidate]()
+        rule = catalog.routing(service)
         weights: Mapping[tuple[str, InstanceId], int] = (
             self._reads.locate(service).weights if catalog.spans_sites else {}
         )
         async for record in cooperatively(catalog.records(service)):
             records[record.instance.id] = record
-            preference.add(record)
+            candidates.append(candidate_of(record))
+        offers = await in_slices(offers_for(rule, candidates))
         view = ApplicationView(revision)
         if before is not None:
             view.whole_until_ms = min(before.whole_until_ms, catalog.now_ms + WINDOW_MS)
         async for key in cooperatively(await sorted_cooperatively(records)):
             record = records.pop(key)
-            is_used = preference.is_resolvable(record)
+            role = offers.of(record).role
+            is_used = role == "serving"
             status = status_of(record, is_resolvable=is_used)
             # Among sites with different splits, a spare has a weight of 0.
             is_weightless = record.instance.weight == 0 == weights.get((record.site, key))
-            if is_spare := is_weightless or preference.is_spare(record):
+            is_weightless &= record.health in ("passing", "warning")
+            if is_spare := is_weightless or (role == "spare" and not record.suspect):
                 status, view.whole_until_ms = "UNKNOWN", math.inf
             if before and before.records.get(key) == record and before.infos[key].status == status:
                 view.add(before.records[key], before.infos[key], before)

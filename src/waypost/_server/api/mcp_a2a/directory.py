@@ -18,7 +18,7 @@ from typing import Final
 from waypost._protocol.health_checks import protocol_of
 from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, read_description
 from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
-from waypost._protocol.preference import called
+from waypost._protocol.offers import serving
 from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, ListingKey, descriptions_of
 from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack
@@ -177,7 +177,7 @@ class Directory:
 
     def _fill(self, listing: Listing, described: list[tuple[Record, str]]) -> None:
         rule = self._reads.catalog.routing(listing.key.service)
-        usable = {each.instance.id for each in called((each for each, _ in described), rule)}
+        usable = {each.instance.id for each in serving((each for each, _ in described), rule)}
         listing.alive, listing.replicas, listing.live = set(), [], []
         protocol, latest = listing.key.protocol, listing.text
         for record, text in described:

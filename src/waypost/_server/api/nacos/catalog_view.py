@@ -2,8 +2,7 @@
 
 Nacos calls an instance a *host*. Clients always receive the complete host list of a service. The
 list is encoded once for all clients, and after a change only the affected hosts are encoded again.
-Draining instances are omitted, just as Nacos omits disabled instances. If the service has a
-split, the hosts have the weights of the split, and the spares are unhealthy.
+Draining instances and unused versions are omitted, just as Nacos omits disabled instances.
 """
 
 import asyncio
@@ -18,18 +17,18 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol import wire
-from waypost._protocol.preference import Claim, Preference, claim_of, tiers_of
+from waypost._protocol.offers import Candidate, Offer, candidate_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.api.nacos.registrations import owner_of
 from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, ListedHost, host_of
+from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
-from waypost._server.interop.split_meta import NOTE_KEY, SPARE_KEY, note_of
+from waypost._server.interop.split_meta import listed_meta
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.reads.split_weights import weights_of
+from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import (
     Steps,
@@ -73,7 +72,7 @@ _PAYLOADS_MAX: Final = 16
 
 Each cluster filter needs a separate payload.
 """
-_LIST_BYTES, _ROW_BYTES = 4_096, 300
+_LIST_BYTES, _ROW_BYTES = 4_096, 500
 """The estimated memory overhead of a host list and of each of its rows, in bytes.
 
 The estimates cover the Python objects but not the contents of strings.
@@ -88,31 +87,12 @@ class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
     """The names of the Nacos clusters that this host belongs to."""
     healthy: bool
     json: bytes
-    version: str
-    weight: float
+    candidate: Candidate
+    is_listed: bool
 
 
-def _split_hosts(rule: RoutingRule, hosts: list[_EncodedHost]) -> Steps[list[_EncodedHost]]:
-    """Return the hosts with the weights of a split."""
-    candidates = [(host.version, host.weight * host.healthy) for host in hosts]
-    weights = yield from weights_of(rule, candidates)
-    if weights is None:
-        return hosts
-    split, preference = list[_EncodedHost](), Preference(rule)
-    for version in {version for version, weight in candidates if weight}:
-        preference.add_claim((version, False, False))
-    for host, weight in zip(hosts, weights, strict=True):
-        yield
-        listed = msgspec.json.decode(host.json, type=ListedHost)
-        meta = (listed.metadata or {}) | {NOTE_KEY: note_of(weight, host.weight)}
-        healthy = host.healthy and preference.prefers(host.version)
-        if healthy != host.healthy:
-            meta[SPARE_KEY] = "true"
-        if weight or _DUBBO_KEYS.isdisjoint(meta):  # Dubbo ignores the weight and the health.
-            listed = replace(listed, weight=float(weight), healthy=healthy, metadata=meta)
-            json = msgspec.json.encode(listed)
-            split.append(replace(host, json=json, weight=weight, healthy=healthy))
-    return split
+_Variant = tuple[Row, bool, bool, float | None]
+"""A row, whether it is serving, whether it is listed, and its equivalent weight."""
 
 
 class _Budget:
@@ -176,10 +156,9 @@ class HostList:
         """Drop all cached encodings. The next request rebuilds them."""
         self._catalog_revision: int = -1
         self._revisions: list[int | None] = []
-        self._by_row: dict[Row, _EncodedHost | None] = {}
+        self._candidates: dict[Row, Candidate] = {}
+        self._encoded: dict[_Variant, _EncodedHost | None] = {}
         self._hosts: list[_EncodedHost] | None = None
-        self._split: list[_EncodedHost] = []
-        """The hosts with the weights of the split, or ``_hosts`` itself without a split."""
         self._rule: RoutingRule | None = None
         self._hosts_bytes = 0
         self._payloads: dict[object, tuple[int, bytes]] = {}
@@ -225,23 +204,13 @@ class HostList:
         """
         self._refresh()
         wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
-
-        def selected(hosts: list[_EncodedHost]) -> list[_EncodedHost]:
-            return [
-                host
-                for host in hosts
-                if (not wanted or wanted.intersection(host.clusters))
-                and (host.healthy or not healthy_only)
-            ]
-
-        found = selected(self._split)
-        # If the split leaves no usable host in the requested clusters, offer their best tier.
-        if self._split is not self._hosts and not any(h.healthy and h.weight for h in found):
-            found = selected(self._hosts or [])
-            if tiers := tiers_of(self._rule, (h.version for h in found if h.healthy and h.weight)):
-                best = set(tiers[0])
-                found = [host for host in found if host.version in best or not host.healthy]
-        return [host.json for host in found]
+        hosts = [h for h in self._hosts or () if not wanted or wanted.intersection(h.clusters)]
+        listed = [host for host in hosts if host.is_listed]
+        if wanted and not any(host.healthy for host in listed):
+            # The selected clusters decide among their own hosts, which can then use their spares.
+            offers = at_once(offers_for(self._rule, [host.candidate for host in hosts]))
+            listed = [host for host in hosts if offers[host.candidate].is_listed]
+        return [host.json for host in listed if host.healthy or not healthy_only]
 
     def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
         hosts = b",".join(self.hosts(clusters, healthy_only))
@@ -322,56 +291,50 @@ class HostList:
             at_once(self._encode_changes())
 
     def _encode_changes(self) -> Steps[None]:
-        catalog, known, by_row = self.reads.catalog, self._by_row, dict[Row, _EncodedHost | None]()
+        catalog, candidates = self.reads.catalog, dict[Row, Candidate]()
         began, revision = catalog.revision, self.reads.revision
         revisions = [catalog.service_revision(each) for each in self.services]
         rule = next(filter(None, map(catalog.routing, self.services)), None)
         for batch in batches(self._rows()):
-            by_row |= {row: known.get(row) or self._encode(unpack(row)) for row in batch}
+            for row in batch:
+                if known := self._candidates.get(row):
+                    candidates[row] = known
+                elif self._includes((record := unpack(row)).instance):
+                    candidates[row] = candidate_of(record)
             yield
-        hosts = yield from self._with_used_suspects(by_row, rule)
-        split = hosts if rule is None else (yield from _split_hosts(rule, hosts))
+        offers = yield from offers_for(rule, list(candidates.values()))
+        rounded, encoded = (
+            offers.rounded(candidates.values()),
+            dict[_Variant, _EncodedHost | None](),
+        )
+        for batch in batches(candidates):
+            for row, offer in zip(batch, rounded, strict=False):
+                key = row, offer.role == "serving", offer.is_listed, offer.weight
+                encoded[key] = self._encoded.get(key) or self._encode(unpack(row), offer)
+            yield
         if self._catalog_revision > began:
             return  # The service has shrunk meanwhile, and a reader has encoded it.
-        self._catalog_revision, self.revision = began, revision
-        self._revisions, self._by_row, self._rule = revisions, by_row, rule
-        if hosts != self._hosts or split != self._split:
-            self._hosts, self._split, self._push_id = hosts, split, next(push_ids)
+        self._catalog_revision, self.revision, self._revisions = began, revision, revisions
+        self._candidates, self._encoded, self._rule = candidates, encoded, rule
+        if (hosts := list(filter(None, encoded.values()))) != self._hosts:
+            self._hosts, self._push_id = hosts, next(push_ids)
             # Advance the timestamp, so that two changes in the same millisecond get different
             # timestamps.
             self._stamp_ms += 1
             self._payloads.clear()
-        rows_bytes = sum(map(len, self._by_row)) + _ROW_BYTES * len(self._by_row)
+        rows_bytes = sum(map(len, candidates)) + _ROW_BYTES * len(candidates)
         self._hosts_bytes = rows_bytes + sum(len(host.json) for host in hosts)
-        if split is not hosts:
-            self._hosts_bytes += sum(len(host.json) + _ROW_BYTES for host in split)
         self._report_size()
 
-    def _with_used_suspects(
-        self, by_row: dict[Row, _EncodedHost | None], rule: RoutingRule | None
-    ) -> Steps[list[_EncodedHost]]:
-        """Return the hosts, with a suspect instance as healthy if no instance precedes it."""
-        preference, suspects = Preference(rule), list[tuple[Claim, Row]]()
-        for batch in batches(by_row):
-            for row in batch:
-                if (host := by_row[row]) is None or not host.healthy:
-                    if (record := unpack(row)).suspect and self._includes(record.instance):
-                        preference.add(record)
-                        suspects.append((claim_of(record), row))
-                elif host.weight:
-                    preference.add_claim((host.version, False, False))
-            yield
-        hosts = by_row.copy() if suspects else by_row
-        for claim, row in suspects:
-            if preference.uses(claim):
-                hosts[row] = self._encode(replace(unpack(row), suspect=False))
-            yield
-        return list(filter(None, hosts.values()))
-
-    def _encode(self, record: Record) -> _EncodedHost | None:
-        if record.health == "draining" or not self._includes(record.instance):
+    def _encode(self, record: Record, offer: Offer) -> _EncodedHost | None:
+        if (candidate := candidate_of(record)).is_draining:
             return None
         host = host_of(self.name, record)
+        if offer.role == "serving" and not host.healthy:
+            host = replace(host, healthy=True)
+        if offer.is_listed and offer.weight is not None:
+            metadata = {**(host.metadata or {}), **listed_meta(int(offer.weight), host.weight)}
+            host = replace(host, weight=float(offer.weight), metadata=metadata)
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
         if not host.healthy and not _DUBBO_KEYS.isdisjoint(meta):
             # Omit an unhealthy Dubbo host, because Dubbo 3.3 ignores the health flag and would
@@ -382,7 +345,7 @@ class HostList:
         # DEFAULT. Otherwise, that client would not see them.
         clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
         json = msgspec.json.encode(host)
-        return _EncodedHost(clusters, host.healthy, json, record.instance.version, host.weight)
+        return _EncodedHost(clusters, host.healthy, json, candidate, offer.is_listed)
 
 
 class _HostsAcrossSites(HostList):

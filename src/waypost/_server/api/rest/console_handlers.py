@@ -30,7 +30,8 @@ from waypost._server.features.diagnostics.failures import failures_of
 from waypost._server.features.diagnostics.history import NOW_MS
 from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.registry.auth.principals import require_request
-from waypost._server.runtime.chunking import cooperatively, json_array, select_in_slices
+from waypost._server.registry.reads.offers import select_in_slices
+from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.errors import Invalid, Rejected
 from waypost.model import Query, Revision, lane_name
 from waypost.model._limits import WEIGHT_MAX

@@ -14,6 +14,7 @@ Source: https://doc.traefik.io/traefik/reference/install-configuration/providers
 """
 
 import re
+from collections import Counter
 from typing import Final
 
 import msgspec
@@ -21,19 +22,18 @@ import msgspec
 from waypost._protocol.baggage import BAGGAGE_HEADER
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.lane_patterns import pattern_of
-from waypost._protocol.preference import Preference
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.schemes import declares_tls
 from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.rest.call import Call
 from waypost._server.catalog.rows import Row, unpack
+from waypost._server.registry.reads.offers import offers_of
 from waypost._server.registry.reads.shared import Version
-from waypost._server.registry.reads.split_weights import EXACT_TOTAL, fractions_of
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
 from waypost.errors import Invalid
-from waypost.model import Instance, Record, ServiceName, lane_name, validate_service
+from waypost.model import Instance, ServiceName, lane_name, validate_service
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]*")
 """The names that need no escaping in JSON, and lack the "@" that precedes Traefik's provider."""
@@ -104,25 +104,10 @@ async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> lis
 
 async def _weights_by_url(rows: list[Row], rule: RoutingRule | None) -> dict[str, int]:
     """Return the weights of the instances that receive calls, in the same order on every node."""
-    preference, records = Preference(rule), list[Record]()
+    offers, weights = await in_slices(offers_of(rule, rows)), Counter[str]()
     async for record in cooperatively(map(unpack, rows)):
-        preference.add(record)
-        records.append(record)
-    usable = [
-        (_url_of(record.instance), record.instance.version, record.instance.weight)
-        async for record in cooperatively(records)
-        if preference.is_resolvable(record)
-    ]
-    known = [weight for *_, weight in usable if weight]
-    mean = sum(known) / len(known) if known else 1.0
-    candidates = [(version, weight or mean) for _, version, weight in usable]
-    fractions = await in_slices(fractions_of(rule, candidates)) if rule else None
-    if fractions is None:
-        fractions = [weight / (mean * len(candidates)) for _, weight in candidates]
-    weights: dict[str, int] = {}
-    async for (url, *_), fraction in cooperatively(zip(usable, fractions, strict=True)):
-        if fraction:
-            weights[url] = weights.get(url, 0) + max(1, round(fraction * EXACT_TOTAL))
+        if (offer := offers.of(record)).role == "serving":
+            weights[_url_of(record.instance)] += offer.exact_weight
     return weights
 
 

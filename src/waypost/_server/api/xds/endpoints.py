@@ -24,17 +24,14 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
-from waypost._protocol.preference import Preference
+from waypost._protocol.offers import Candidate, candidate_of
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.schemes import declares_tls
 from waypost._server.api.xds.names import sub_zone_of
-from waypost._server.registry.reads.split_weights import EXACT_TOTAL, fractions_of
+from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Record
 
-HEALTHY: Final = 1
-UNHEALTHY: Final = 2
-DRAINING: Final = 3
 _WEIGHTS_SUM_MAX: Final = 2**32 - 1
 """The maximum sum of endpoint weights. Clients require the sum to fit in a uint32."""
 _FRACTION: Final = 1000
@@ -45,15 +42,11 @@ _Group = tuple[str, str, int, str]
 
 
 class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
-    """An instance's address, with its weight, xDS health status and location."""
+    """An instance's address, with its weight."""
 
     host: str
     port: int
     weight: int
-    health: int
-    zone: str
-    site: str = ""
-    version: str = ""
     uses_tls: bool = False
 
 
@@ -68,94 +61,56 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
     """The site, which is sent as the xDS region. It is empty for the local site."""
 
 
-def localities_of(endpoints: list[XdsEndpoint]) -> Steps[list[Locality]]:
-    """Group the healthy endpoints of a service into localities, in a deterministic order.
+def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[list[Locality]]:
+    """Group the serving instances of a service into localities, in a deterministic order.
 
-    Envoy would count the other endpoints as peers of an ejected instance, and call them in a panic.
+    Envoy would count other endpoints as peers of an ejected instance, and call them in a panic.
     """
+    by_address = yield from _by_address(records, rule)
+    # These instances divide all calls, also if others cannot be listed.
+    candidates = list(map(candidate_of, by_address.values()))
+    offers = yield from offers_for(rule, candidates)
+    own_weights = _weights([each.weight for each in candidates])
     groups: dict[_Group, list[XdsEndpoint]] = {}
-    for each in endpoints:
-        if each.health == HEALTHY:
-            groups.setdefault((each.site, each.zone, each.weight, each.version), []).append(each)
+    for address, candidate, own in zip(list(by_address), candidates, own_weights, strict=True):
+        record = by_address.pop(address)
+        weight = offers[candidate].exact_weight if offers.shares else own
+        # The name must not depend on the share, or each step would replace the locality.
+        group = record.site, record.instance.zone, own, candidate.version
+        endpoint = XdsEndpoint(*address, weight, declares_tls(record.instance))
+        groups.setdefault(group, []).append(endpoint)
         yield
     bare, localities = _commonest(groups), list[Locality]()
-    for site, zone, weight, version in sorted(groups):
-        members = groups[site, zone, weight, version]
+    for site, zone, own, version in sorted(groups):
+        members = tuple(groups[site, zone, own, version])
         if version:
-            sub_zone = sub_zone_of(version, weight)
+            sub_zone = sub_zone_of(version, own)
         else:
-            sub_zone = "" if bare[zone] == weight else f"weight-{weight}"
-        localities.append(Locality(zone, sub_zone, weight * len(members), tuple(members), site))
+            sub_zone = "" if bare[zone] == own else f"weight-{own}"
+        localities.append(Locality(zone, sub_zone, sum(e.weight for e in members), members, site))
         yield
     return localities
 
 
-def split_localities(
-    rule: RoutingRule, endpoints: list[XdsEndpoint]
-) -> Steps[list[Locality] | None]:
-    """Return localities whose weights follow a split, or None if the rule must be ignored.
-
-    Endpoints that receive no calls are omitted. gRPC would report their locality as failed, and
-    would fail calls if that locality received all traffic before it had connected.
-    """
-    candidates = [(each.version, each.weight * (each.health == HEALTHY)) for each in endpoints]
-    fractions = yield from fractions_of(rule, candidates)
-    if fractions is None:
-        return None
-    groups: dict[tuple[str, str, str], list[XdsEndpoint]] = {}
-    for each, fraction in zip(endpoints, fractions, strict=True):
-        if fraction:
-            # The name must not depend on the share, or each step would replace the locality.
-            place = each.site, each.zone, sub_zone_of(each.version, each.weight)
-            weight = max(1, round(fraction * EXACT_TOTAL))
-            groups.setdefault(place, []).append(msgspec.structs.replace(each, weight=weight))
-        yield
-    localities: list[Locality] = []
-    for site, zone, sub_zone in sorted(groups):
-        members = tuple(groups[site, zone, sub_zone])
-        localities.append(Locality(zone, sub_zone, members[0].weight * len(members), members, site))
-        yield
-    return localities
-
-
-def endpoints_of(
-    records: Iterable[Record], rule: RoutingRule | None = None
-) -> Steps[list[XdsEndpoint]]:
-    """Return one endpoint per address, ordered by instance id.
-
-    Instances that are still starting or have a host name instead of an IP address are omitted.
-    """
-    by_id: dict[str, Record] = {}
-    preference = Preference(rule)
+def _by_address(
+    records: Iterable[Record], rule: RoutingRule | None
+) -> Steps[dict[tuple[str, int], Record]]:
+    """Return the serving instance that has changed last at each IP address, ordered by id."""
+    by_id, candidates = dict[str, Record](), list[Candidate]()
     for record in records:
         by_id[record.instance.id] = record
-        preference.add(record)
+        candidates.append(candidate_of(record))
         yield
-    by_address: dict[tuple[str, int], tuple[int, Record]] = {}
+    offers = yield from offers_for(rule, candidates)
+    by_address: dict[tuple[str, int], Record] = {}
     for key in sorted(by_id):
-        yield
         record = by_id.pop(key)
-        health = HEALTHY if preference.is_resolvable(record) else _unused(record)
-        host = numeric(record.instance.host)
-        if not health or not host:
-            continue
-        address = (host, record.instance.port)
-        other = by_address.get(address)
-        # If two instances share an address, keep the healthier instance. If their health is equal,
-        # keep the instance that changed most recently.
-        if other is None or (-health, record.revision) > (-other[0], other[1].revision):
-            by_address[address] = (health, record)
-    weights = _weights([record.instance.weight for _, record in by_address.values()])
-    endpoints: list[XdsEndpoint] = []
-    for address, weight in zip(list(by_address), weights, strict=True):
+        if offers.serves(record) and (host := numeric(record.instance.host)):
+            address = host, record.instance.port
+            if address not in by_address or record.revision > by_address[address].revision:
+                by_address[address] = record
         yield
-        health, record = by_address.pop(address)
-        zone, version = record.instance.zone, record.instance.version
-        uses_tls = declares_tls(record.instance)
-        endpoints.append(
-            XdsEndpoint(*address, weight, health, zone, record.site, version, uses_tls)
-        )
-    return endpoints
+    return by_address
 
 
 @name_cache(32_768)
@@ -168,18 +123,6 @@ def numeric(host: str) -> str:
         return str(ipaddress.ip_address(host)) if "%" not in host else ""
     except ValueError:
         return ""
-
-
-def _unused(record: Record) -> int:
-    """Return the xDS health status for an instance that must not receive traffic.
-
-    Return 0 if the instance should be left out of the response.
-    """
-    if record.health == "starting":
-        return 0
-    if record.health == "draining" or record.instance.weight == 0:
-        return DRAINING
-    return UNHEALTHY
 
 
 def _weights(declared: list[float | None]) -> list[int]:

@@ -31,10 +31,8 @@ from waypost._server.api.xds import policy
 from waypost._server.api.xds.endpoints import (
     Locality,
     XdsEndpoint,
-    endpoints_of,
     localities_of,
     numeric,
-    split_localities,
 )
 from waypost._server.api.xds.names import (
     GRPC,
@@ -195,9 +193,7 @@ def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
 
 def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[Assignments]:
     """Encode the localities of a service or a lane."""
-    endpoints = yield from endpoints_of(records, rule)
-    split = None if rule is None else (yield from split_localities(rule, endpoints))
-    usable = split or (yield from localities_of(endpoints))
+    usable = yield from localities_of(records, rule)
     has_peers = sum(len(each.endpoints) for each in usable) > 1
     return Assignments((yield from _localities(usable)), has_peers)
 

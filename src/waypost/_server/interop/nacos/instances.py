@@ -20,7 +20,7 @@ from waypost._server.interop.nacos.names import (
     PUBLIC,
     NacosName,
 )
-from waypost._server.interop.split_meta import NOTE_KEY, SPARE_KEY, own_weights, version_in
+from waypost._server.interop.split_meta import own_meta, own_weights, version_in
 from waypost.model import (
     AS_OF_KEY,
     NO_PORT,
@@ -44,7 +44,7 @@ DELETE_MS: Final = 30_000
 """Nacos's default time without a heartbeat before a host is removed."""
 WHY_DISABLED: Final = WHY_NOT_ENABLED
 WHY_UNHEALTHY: Final = "its Nacos client registered it as not healthy"
-_RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY, NOTE_KEY, SPARE_KEY}
+_RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY}
 _READABLE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{,110}")
 
 
@@ -71,11 +71,6 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
     def bare_ip(self) -> str:
         """The address without the brackets that some clients put around an IPv6 address."""
         return self.ip[1:-1] if self.ip.startswith("[") and self.ip.endswith("]") else self.ip
-
-    @property
-    def is_spare(self) -> bool:
-        """Whether the host comes from a list in which it was unhealthy only because of a split."""
-        return SPARE_KEY in (self.metadata or {})
 
     @property
     def own_weight(self) -> float:
@@ -122,7 +117,7 @@ def id_of(name: NacosName, host: Host) -> InstanceId:
 def meta_of(metadata: Mapping[str, str | None] | None) -> dict[str, str]:
     """Return a Nacos instance's metadata, without null values and reserved keys."""
     pairs = (metadata or {}).items()
-    return {k: v for k, v in pairs if k and v is not None and k not in _RESERVED_KEYS}
+    return own_meta({k: v for k, v in pairs if k and v is not None and k not in _RESERVED_KEYS})
 
 
 def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
@@ -154,7 +149,7 @@ def health_of(host: Host) -> tuple[Health, str]:
     """Convert a Nacos instance's ``enabled`` and ``healthy`` flags to a health and reason."""
     if not host.enabled:
         return "draining", WHY_DISABLED
-    return ("passing", "") if host.healthy or host.is_spare else ("critical", WHY_UNHEALTHY)
+    return ("passing", "") if host.healthy else ("critical", WHY_UNHEALTHY)
 
 
 def is_ephemeral(record: Record) -> bool:

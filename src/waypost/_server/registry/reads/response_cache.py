@@ -21,6 +21,7 @@ from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary, encode
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.runtime.chunking import (
     Steps,
@@ -29,7 +30,6 @@ from waypost._server.runtime.chunking import (
     cooperatively,
     in_slices,
     is_large,
-    select_in_slices,
 )
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
 

@@ -187,7 +187,9 @@ def _split_of(
         weights |= weights_across((list(c.records(name)), c.routing(name)) for c in serving)
     if is_spilled and not is_same_split(rule, here.routing(name)):
         # Under another rule, a local version that must not be called could receive calls.
-        weights |= {("", each.instance.id): 0 for each in filter(is_resolvable, here.records(name))}
+        weights |= dict.fromkeys(
+            weights_across([(list(here.records(name)), here.routing(name))]), 0
+        )
     return rule, weights
 
 

@@ -79,9 +79,6 @@ class MergedCatalog:
     def lane_names(self) -> list[ServiceName]:
         return self._here().lane_names()
 
-    def routed_services(self) -> list[ServiceName]:
-        return self._here().routed_services()
-
     @property
     def rules_revision(self) -> Revision:
         return self._here().rules_revision

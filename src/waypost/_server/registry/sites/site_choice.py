@@ -4,23 +4,19 @@ A split applies only to the instances of its own site. A consumer follows one ru
 splits of several sites become instance weights if they differ.
 """
 
-from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from waypost._protocol.offers import HEAVIEST, Offers
 from waypost._protocol.preference import (
     EXCLUDED,
     REJECTED,
     UNLISTED,
-    Preference,
     is_intended,
-    shares_among,
     tier_of,
-    tiers_of,
 )
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed
-from waypost._server.registry.reads.split_weights import HEAVIEST
 from waypost.model import InstanceId, Record, is_resolvable
 
 Rank = tuple[int, int]
@@ -61,26 +57,11 @@ def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]])
     """Return the weights with which the usable instances of each site follow that site's rule."""
     exact: dict[tuple[str, InstanceId], float] = {}
     for records, rule in sites:
-        preference = Preference(rule, records)
-        factors = _factors(list(filter(preference.is_resolvable, records)), rule)
-        for record in filter(is_resolvable, records):
-            factor = factors.get(record.instance.version, 0.0) * preference.is_resolvable(record)
-            exact[record.site, record.instance.id] = factor * _weight(record)
+        offers = Offers(rule, records)
+        # A site keeps the sum of its weights, so that a larger site gets more calls.
+        total = sum(each.instance.weight or 1.0 for each in records if offers.serves(each))
+        for record in records:
+            if (offer := offers.of(record)).role != "down" or not offer.is_listed:
+                exact[record.site, record.instance.id] = offer.fraction * total
     scale = HEAVIEST / (max(exact.values(), default=0.0) or 1.0)
     return {key: max(1, round(weight * scale)) if weight else 0 for key, weight in exact.items()}
-
-
-def _factors(used: Sequence[Record], rule: RoutingRule | None) -> dict[str, float]:
-    """Return the factor for the weights of each version in use. The factors preserve their sum."""
-    totals = defaultdict[str, float](float)
-    for record in used:
-        totals[record.instance.version] += _weight(record)
-    counts = Counter(record.instance.version for record in used)
-    if rule is None or not (shares := shares_among(rule, counts)):
-        return dict.fromkeys(tiers_of(rule, totals)[0] if totals else (), 1.0)
-    total = sum(totals[version] for version in shares)
-    return {version: share * total / totals[version] for version, share in shares.items()}
-
-
-def _weight(record: Record) -> float:
-    return record.instance.weight or 1.0

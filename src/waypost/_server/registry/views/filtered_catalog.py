@@ -137,9 +137,6 @@ class FilteredCatalog:
         self.require(name)
         return self._whole.routing(name)
 
-    def routed_services(self) -> list[ServiceName]:
-        return list(filter(self.shows, self._whole.routed_services()))
-
     @property
     def rules_revision(self) -> Revision:
         return self._whole.rules_revision

@@ -21,7 +21,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
-from waypost._server.interop.split_meta import NOTE_KEY, SPARE_KEY, own_weights
+from waypost._server.interop.split_meta import own_meta, own_weights
 from waypost._server.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
 from waypost._server.sync.http_backend import HttpBackend, paced, refusal
 from waypost._server.sync.location import Location
@@ -288,7 +288,7 @@ def _entry_of(row: _Row) -> BackendEntry:
     passing: float = service.weights.passing if service.weights else 1
     # The source may be Waypost's own Consul API, which lists the weights of a split.
     passing = (own_weights(passing, meta) or [passing])[0]
-    meta.pop(NOTE_KEY, None)
+    meta = own_meta(meta)
     is_copy = node.node == NODE and MARK in meta
     instance = read_instance(
         service.service,
@@ -307,9 +307,7 @@ def _entry_of(row: _Row) -> BackendEntry:
     zone = (locality.zone if locality else "") or instance.zone
     instance = replace(instance, weight=weight, zone=zone, tags=service.tags or ())
     key = f"{node.node}\n{service.id}"
-    checks = tuple(each for each in row.checks or () if not each.id.startswith(f"{SPARE_KEY}:"))
-    is_spare = len(checks) < len(row.checks or ())
-    return BackendEntry(key, instance, _health_of(checks), service.service, is_spare=is_spare)
+    return BackendEntry(key, instance, _health_of(row.checks or ()), service.service)
 
 
 def _health_of(checks: tuple[_Check, ...]) -> Health:

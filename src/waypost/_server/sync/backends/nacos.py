@@ -405,4 +405,4 @@ def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
         meta = {key: value for key, value in meta.items() if key not in _TIMEOUTS}
     zone, version = instance.zone or meta.get("zone", ""), meta.get("version", "")
     instance = replace(instance, meta=meta, zone=zone, version=version, tags=read_tags(meta))
-    return BackendEntry(address_of(instance), instance, health_of(host)[0], is_spare=host.is_spare)
+    return BackendEntry(address_of(instance), instance, health_of(host)[0])

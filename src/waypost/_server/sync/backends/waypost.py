@@ -28,7 +28,7 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.preference import Preference
+from waypost._protocol.offers import Offers
 from waypost._protocol.routing import RoutingRule
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.sync.backend import TIMEOUT_S, Backend
@@ -43,7 +43,6 @@ from waypost.model import (
     Record,
     ServiceName,
     is_lane,
-    is_resolvable,
     validate_instance,
 )
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
@@ -182,8 +181,8 @@ class WaypostBackend(Backend):
     def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
         """Return the entries for the given ids, and for all others whose health may have changed.
 
-        Other registries have no suspect state and no splits. An instance is therefore copied as
-        critical if others precede it in the order of preference.
+        Other registries have no suspect state and no splits. A spare is therefore copied as
+        critical.
         """
         everyone, rule = self._records[name], self._rules.get(name)
         records = [everyone[each] for each in ids if each in everyone]
@@ -191,13 +190,13 @@ class WaypostBackend(Backend):
             records = list(everyone.values())
             is_ranked = rule or any(record.suspect for record in records)
             (self._ranked.add if is_ranked else self._ranked.discard)(name)
-        preference = Preference(rule, records)
+        offers = Offers(rule, records)
         return [
             BackendEntry(
                 record.instance.id,
                 replace(record.instance, incarnation=0, node=""),
                 record.health,
-                is_spare=is_resolvable(record) and not preference.gets_calls(record),
+                is_spare=offers.of(record).role == "spare",
             )
             for record in records
         ]

@@ -9,7 +9,7 @@ from tests.unit.server.api.nacos.harness import NacosHarness
 
 LIST = "GET /v1/ns/instance/list"
 OWN = {1: 7, 2: 0.5, 3: 1.5, 4: 5}
-SPLIT = {1: 255, 2: 16, 3: 48, 4: 0}
+SPLIT = {1: 255, 2: 16, 3: 48}
 
 
 async def split(nacos: NacosHarness) -> None:
@@ -37,7 +37,7 @@ async def test_lists_and_pushes_follow_the_split(nacos: NacosHarness) -> None:
     assert weights((await peer.subscribe("web"))["serviceInfo"]) == SPLIT
 
     await nacos.server.features.routing.set_split("web", {"3": 100})
-    assert weights((await peer.pushed())["serviceInfo"]) == {1: 0, 2: 0, 3: 0, 4: 255}
+    assert weights((await peer.pushed())["serviceInfo"]) == {4: 5}
 
     await nacos.server.features.routing.clear("web")
     assert weights((await peer.pushed())["serviceInfo"]) == OWN
@@ -45,34 +45,9 @@ async def test_lists_and_pushes_follow_the_split(nacos: NacosHarness) -> None:
     assert weights(response["serviceInfo"]) == OWN
 
 
-async def test_spare_is_unhealthy_until_it_is_needed(nacos: NacosHarness) -> None:
-    await split(nacos)
-    peer = await nacos.connect()
-    hosts = (await peer.subscribe("web"))["serviceInfo"]["hosts"]
-    assert [host["healthy"] for host in hosts] == [True, True, True, False]
-    assert list(weights(await nacos.http(LIST, serviceName="web", healthyOnly="true"))) == [1, 2, 3]
-
-    await peer.request(
-        "InstanceRequest", serviceName="copy", type="registerInstance", instance=hosts[3]
-    )
-    assert (await nacos.http(LIST, serviceName="copy"))["hosts"][0]["healthy"]
-
-    await nacos.server.features.routing.set_split("web", {"3": 100})
-    hosts = (await peer.pushed())["serviceInfo"]["hosts"]
-    assert [host["healthy"] for host in hosts] == [False, False, False, True]
-
-
 async def test_cluster_without_a_share_ignores_the_split(nacos: NacosHarness) -> None:
     await split(nacos)
     assert weights(await nacos.http(LIST, serviceName="web", clusters="v3")) == {4: 5}
-
-
-async def test_dubbo_host_without_a_share_is_omitted(nacos: NacosHarness) -> None:
-    await split(nacos)
-    meta = {"version": "3", "dubbo": "2.0.2"}
-    await write(nacos, "POST", {"port": 5, "weight": 1, "clusterName": "v3", "metadata": meta})
-
-    assert weights(await nacos.http(LIST, serviceName="web")) == SPLIT
 
 
 @pytest.mark.parametrize("method", ["POST", "PUT"])

@@ -8,7 +8,8 @@ from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
-from waypost.model import Instance, resolvable
+from waypost._protocol.offers import serving
+from waypost.model import Instance
 from waypost.model._limits import SESSION_CHARS_MAX, TTL_MS_MAX
 
 ORDERS = Instance("orders", "o-1", "127.1.0.1", 1)
@@ -16,7 +17,7 @@ ORDERS = Instance("orders", "o-1", "127.1.0.1", 1)
 
 def usable(native: NativeHarness) -> list[str]:
     records = native.node.catalog.service("orders") or {}
-    return sorted(r.instance.id for r in resolvable(records.values()) if not r.suspect)
+    return sorted(r.instance.id for r in serving(records.values(), None) if not r.suspect)
 
 
 async def test_invalid_ttl_or_grace_is_rejected(native: NativeHarness) -> None:

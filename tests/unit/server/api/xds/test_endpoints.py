@@ -6,61 +6,33 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.api.xds.records import record
+from waypost._protocol.offers import serving
 from waypost._server.api.xds.endpoints import (
-    DRAINING,
-    HEALTHY,
-    UNHEALTHY,
-    endpoints_of,
     localities_of,
     numeric,
 )
 from waypost._server.api.xds.names import version_in
 from waypost._server.runtime.chunking import at_once
-from waypost.model import HEALTHS, Record, resolvable
+from waypost.model import HEALTHS, Record
 
 
-def test_health_maps_to_xds_status() -> None:
-    records = [
-        record("a", "10.0.0.1", health="passing"),
-        record("b", "10.0.0.2", health="warning"),
-        record("c", "10.0.0.3", health="critical"),
-        record("d", "10.0.0.4", health="draining"),
-        record("e", "10.0.0.5", health="starting"),
-        record("f", "10.0.0.6", weight=0),
-        record("g", "10.0.0.7", suspect=True),
-    ]
-
-    received = {endpoint.host: endpoint.health for endpoint in at_once(endpoints_of(records))}
-
-    assert received == {
-        "10.0.0.1": HEALTHY,
-        "10.0.0.2": HEALTHY,
-        "10.0.0.3": UNHEALTHY,
-        "10.0.0.4": DRAINING,
-        "10.0.0.6": DRAINING,
-        "10.0.0.7": UNHEALTHY,
-    }
-
-
-def test_suspect_is_the_last_resort() -> None:
-    records = [record("a", suspect=True), record("b", "10.0.0.2", health="critical")]
-
-    assert [endpoint.health for endpoint in at_once(endpoints_of(records))] == [HEALTHY, UNHEALTHY]
+def weights_of(records: list[Record]) -> list[int]:
+    return [e.weight for each in at_once(localities_of(records, None)) for e in each.endpoints]
 
 
 def test_duplicate_address_prefers_healthy_then_newer() -> None:
-    stale = record("a", health="critical", revision=9)
+    stale = record("a", health="critical", revision=9, weight=5)
     back = record("b", revision=3)
     newer = record("c", revision=4, weight=7)
 
-    assert [e.health for e in at_once(endpoints_of([stale, back]))] == [HEALTHY]
-    assert [e.weight for e in at_once(endpoints_of([back, newer]))] == [7]
+    assert weights_of([stale, back]) == [1]
+    assert weights_of([back, newer]) == [7]
 
 
 def test_host_names_are_omitted_and_addresses_normalized() -> None:
     assert numeric("db.internal") == numeric("fe80::1%eth0") == ""
     assert numeric("0:0:0:0:0:0:0:1") == "::1"
-    assert at_once(endpoints_of([record("a", "db.internal")])) == []
+    assert weights_of([record("a", "db.internal")]) == []
 
 
 def test_most_common_weight_of_a_zone_has_no_sub_zone() -> None:
@@ -72,8 +44,7 @@ def test_most_common_weight_of_a_zone_has_no_sub_zone() -> None:
     ]
 
     received = [
-        (each.zone, each.sub_zone, each.weight)
-        for each in at_once(localities_of(at_once(endpoints_of(records))))
+        (each.zone, each.sub_zone, each.weight) for each in at_once(localities_of(records, None))
     ]
 
     assert received == [("north", "weight-1", 1), ("north", "", 10), ("south", "", 2)]
@@ -89,7 +60,7 @@ def test_each_usable_version_has_its_own_locality() -> None:
 
     received = {
         version_in(locality.sub_zone): [each.host[-1] for each in locality.endpoints]
-        for locality in at_once(localities_of(at_once(endpoints_of(records))))
+        for locality in at_once(localities_of(records, None))
     }
 
     assert received == {"1": ["1"], "2-weight-5": ["3"]}
@@ -100,9 +71,9 @@ def test_missing_weight_is_the_mean_and_fractions_are_scaled() -> None:
     unknown = record("c", "10.0.0.3")
     halves = [record("a", "10.0.0.1", weight=0.5), record("b", "10.0.0.2", weight=1.5)]
 
-    assert [e.weight for e in at_once(endpoints_of([*known, unknown]))] == [2, 4, 3]
-    assert [e.weight for e in at_once(endpoints_of([unknown]))] == [1]
-    assert [e.weight for e in at_once(endpoints_of(halves))] == [500, 1500]
+    assert weights_of([*known, unknown]) == [2, 3, 4]
+    assert weights_of([unknown]) == [1]
+    assert weights_of(halves) == [500, 1500]
 
 
 weights = st.none() | st.floats(0, 65_535) | st.integers(0, 65_535).map(float)
@@ -126,7 +97,7 @@ records_of = st.lists(
 
 @given(records_of, st.randoms(use_true_random=False))
 def test_localities_are_valid_for_every_client(records: list[Record], rng: random.Random) -> None:
-    localities = at_once(localities_of(at_once(endpoints_of(records))))
+    localities = at_once(localities_of(records, None))
 
     received = [endpoint for locality in localities for endpoint in locality.endpoints]
     addresses = [(endpoint.host, endpoint.port) for endpoint in received]
@@ -136,12 +107,12 @@ def test_localities_are_valid_for_every_client(records: list[Record], rng: rando
     assert all(locality.weight >= 1 for locality in localities)
     assert all(endpoint.weight >= 1 for endpoint in received)
     assert sum(locality.weight for locality in localities) < 2**32
-    usable = {(numeric(r.instance.host), r.instance.port) for r in resolvable(records)}
+    usable = {(numeric(r.instance.host), r.instance.port) for r in serving(records, None)}
     healthy = {(e.host, e.port) for e in received}
     assert healthy == {(host, port) for host, port in usable if host}
 
     shuffled = rng.sample(records, len(records))
-    assert at_once(localities_of(at_once(endpoints_of(shuffled)))) == localities
+    assert at_once(localities_of(shuffled, None)) == localities
 
 
 def test_weights_of_100000_endpoints_fit_in_32_bits() -> None:
@@ -150,7 +121,7 @@ def test_weights_of_100000_endpoints_fit_in_32_bits() -> None:
         for n in range(100_000)
     ]
 
-    (locality,) = at_once(localities_of(at_once(endpoints_of(records))))
+    (locality,) = at_once(localities_of(records, None))
 
     assert locality.weight < 2**32
     assert {endpoint.weight for endpoint in locality.endpoints} == {42_949}

@@ -13,7 +13,8 @@ from tests.unit.server.api.xds.records import record
 from waypost._protocol.commands import Register
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.xds.delta import DeltaStream
-from waypost._server.api.xds.endpoints import endpoints_of, split_localities
+from waypost._server.api.xds.endpoints import localities_of
+from waypost._server.api.xds.names import version_in
 from waypost._server.api.xds.resources import (
     CDS,
     EDS,
@@ -40,11 +41,11 @@ def test_locality_and_endpoint_weights_give_the_split() -> None:
     ]
     rule = RoutingRule({"1": 99, "2": 1})
 
-    localities = at_once(split_localities(rule, at_once(endpoints_of(records))))
+    localities = at_once(localities_of(records, rule))
 
     sums = Counter[str]()
-    for locality in localities or ():
-        (version,) = {each.version for each in locality.endpoints}
+    for locality in localities:
+        version = version_in(locality.sub_zone)
         assert locality.weight == sum(each.weight for each in locality.endpoints)
         sums[version] += locality.weight
     assert set(sums) == {"1", "2"}

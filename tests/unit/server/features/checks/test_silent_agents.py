@@ -10,6 +10,7 @@ import pytest
 
 from waypost._protocol.commands import OpenLockSession, PutCheck
 from waypost._protocol.health_checks import ALIVE, Check
+from waypost._protocol.offers import serving
 from waypost._protocol.wire import AgentReport
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.lock_sessions import bound_check
@@ -24,7 +25,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.sessions import eviction_pause
 from waypost._server.transport.dialer import Dialer
-from waypost.model import Instance, is_pickable, resolvable
+from waypost.model import Instance, is_pickable
 
 pytestmark = pytest.mark.virtual_time
 
@@ -71,7 +72,7 @@ class Machines:
         await self.run(seconds)
 
     def usable(self, service: str = "web") -> list[str]:
-        return [record.instance.id for record in resolvable(self.node.catalog.records(service))]
+        return [record.instance.id for record in serving(self.node.catalog.records(service), None)]
 
     def track(self, measure: Callable[[], int]) -> list[int]:
         """Return a list that receives a measurement after every log entry."""

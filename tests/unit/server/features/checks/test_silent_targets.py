@@ -12,6 +12,7 @@ import pytest
 
 from waypost._protocol.commands import OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.health_checks import Check
+from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.tables.ownership import Share
 from waypost._server.cluster.startup import NodeConfig, open_node
@@ -23,7 +24,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.sessions import eviction_pause
 from waypost._server.transport.dialer import Dialer
-from waypost.model import Instance, resolvable
+from waypost.model import Instance
 
 pytestmark = pytest.mark.virtual_time
 
@@ -76,7 +77,7 @@ class Targets:
         await asyncio.sleep(seconds)
 
     def usable(self) -> list[str]:
-        return sorted(each.instance.id for each in resolvable(self.node.catalog.records("web")))
+        return sorted(each.instance.id for each in serving(self.node.catalog.records("web"), None))
 
     def track(self, measure: Callable[[], int]) -> list[int]:
         """Return a list that receives a measurement after every log entry."""

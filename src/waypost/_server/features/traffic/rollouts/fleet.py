@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from waypost._protocol.preference import Claim, Preference, claim_of, shares_among
+from waypost._protocol.offers import Candidate, Offers, candidate_of
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import InstanceCounts
 from waypost._server.features.traffic.rollouts.comparison import Sample, Warmth
@@ -48,7 +48,7 @@ class Fleet:
         """The usable instances of the same versions that are not suspect."""
         self._arrivals: dict[str, int] = {}
         """The lowest incarnation of each running version."""
-        self._claims = Counter[Claim]()
+        self._candidates = Counter[Candidate]()
         self._zones = defaultdict[str, set[str]](set)
         self.add(records)
 
@@ -66,18 +66,14 @@ class Fleet:
                 first = self._arrivals.get(version, instance.incarnation)
                 self._arrivals[version] = min(first, instance.incarnation)
             if is_usable:
-                self._claims[claim_of(record)] += 1
+                self._candidates[candidate_of(record)] += 1
                 self._zones[version].add(zone)
 
     def shares(self, rule: RoutingRule) -> dict[str, float]:
         """Return the percentage of the calls that each running version gets."""
-        preference, called = Preference(rule), Counter[str]()
-        for claim in self._claims:
-            preference.add_claim(claim)
-        for claim, count in self._claims.items():
-            if preference.uses(claim) and preference.prefers(version := claim[0]):
-                called[version] += count
-        parts = shares_among(rule, called) or called
+        offers = Offers(rule)
+        offers.add(self._candidates)
+        parts = offers.shares or offers.counts
         total = sum(parts.values()) or 1
         return {each: round(100 * parts.get(each, 0) / total, 2) for each in self.running}
 

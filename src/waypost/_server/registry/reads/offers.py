@@ -1,0 +1,91 @@
+"""Apply ``_protocol.offers`` to the rows of a service in steps, because a service can be large."""
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from waypost._protocol.offers import Candidate, Offers, candidate_of
+from waypost._protocol.queries import has_health, matching
+from waypost._protocol.routing import RoutingRule
+from waypost._server.catalog.rows import Row, pack, unpack
+from waypost._server.runtime.chunking import (
+    Steps,
+    batches,
+    cooperatively,
+    in_slices,
+    sorted_cooperatively,
+)
+from waypost.model import Query, Record
+
+_AT_ONCE: Final = 200
+"""The number of candidates in one step, which takes under a millisecond even if all differ."""
+
+
+def offers_for(rule: RoutingRule | None, candidates: Sequence[Candidate]) -> Steps[Offers]:
+    """Return the offers for some instances of one service."""
+    offers = Offers(rule)
+    for start in range(0, len(candidates), _AT_ONCE):
+        offers.add(candidates[start : start + _AT_ONCE])
+        yield
+    return offers
+
+
+def offers_of(rule: RoutingRule | None, rows: Iterable[Row]) -> Steps[Offers]:
+    """Return the offers for the encoded instances of one service."""
+    offers = Offers(rule)
+    for batch in batches(rows):
+        offers.add(map(candidate_of, map(unpack, batch)))
+        yield
+    return offers
+
+
+async def select_in_slices(
+    rows: Iterable[Row], query: Query, rule: RoutingRule | None = None
+) -> list[Row]:
+    """Return the rows that ``select`` would choose, working in time slices."""
+    matches, candidates = list[tuple[str, Row]](), list[Candidate]()
+    async for batch in cooperatively(batches(rows)):
+        records = matching(map(unpack, batch), query)
+        matches += [(record.instance.id, pack(record)) for record in records]
+        candidates += map(candidate_of, records)
+    offers = await in_slices(offers_for(rule, candidates))
+    chosen = [
+        match
+        async for match, candidate in cooperatively(zip(matches, candidates, strict=True))
+        if has_health(candidate, query, offers)
+    ]
+    return [row async for _, row in cooperatively(await sorted_cooperatively(chosen))]
+
+
+def sample_of(
+    rule: RoutingRule | None, rows: Iterable[Row], tag: str, limit: int, shared_limit: int
+) -> Steps[list[Record]]:
+    """Return the first serving instances that have a lowercase tag in any case, if one is given.
+
+    The result has at most ``limit`` instances. Versions with shares divide ``shared_limit`` by
+    their shares instead, so that none of them is missing.
+    """
+    offers, healthy, matches = Offers(rule), 0, list[tuple[Candidate, Row]]()
+    for batch in batches(rows):
+        some = [
+            (candidate_of(record), row)
+            for row, record in zip(batch, map(unpack, batch), strict=True)
+            if not tag or tag in map(str.lower, record.instance.tags)
+        ]
+        matches += some
+        counts = Counter(candidate for candidate, _ in some)
+        offers.add(counts)
+        healthy += sum(n for each, n in counts.items() if each.is_usable and not each.is_suspect)
+        if rule is None and healthy >= limit:
+            break  # No later instance can precede these.
+        yield
+    room = {version: math.ceil(share * shared_limit) for version, share in offers.shares.items()}
+    records: list[Record] = []
+    for candidate, row in matches:
+        left = room.get(candidate.version, limit)
+        if left and len(records) < limit and offers[candidate].role == "serving":
+            room[candidate.version] = left - 1
+            records.append(unpack(row))
+        yield
+    return records
