@@ -39,7 +39,7 @@ _EXACT_TOTAL: Final = 10**9
 _HEALTHY, _SUSPECT, _UNCONFIRMED = range(3)
 
 
-class Candidate(msgspec.Struct, frozen=True, gc=False):
+class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     """The properties of an instance that decide its offer. Unlike a record, it is always small."""
 
     version: str
@@ -131,7 +131,8 @@ class Offers(dict[Candidate, Offer]):
         """The lowest ``_rank`` of a usable instance."""
         self._best_tier = REJECTED
         """The lowest tier of an instance that is not draining."""
-        self.add(map(candidate_of, records))
+        if records:
+            self.add(map(candidate_of, records))
 
     def add(self, candidates: Iterable[Candidate] | Mapping[Candidate, int]) -> None:
         """Take instances into account. A mapping has the positive number of each candidate."""

@@ -68,12 +68,9 @@ async def xds(server: LocalServer, name: str) -> Weights:
 
 
 async def picks(registry: waypost.Registry, name: str) -> Weights:
-    service, counts = registry.service(name, policy="weighted"), Counter[int]()
+    service = registry.service(name, policy="weighted")
     await service.ready()
-    for _ in range(500 if service.instances else 0):
-        async with service.pick() as instance:
-            counts[instance.port] += 1
-    return counts
+    return Counter(service.pick().port for _ in range(500 if service.instances else 0))
 
 
 async def compare(

@@ -112,7 +112,7 @@ class Lookup(msgspec.Struct, frozen=True):
 def _lacks_only_health(entry: Datum, test: Test) -> bool:
     """Return True if a query has rejected an entry only because of the status of its checks.
 
-    Such an instance still counts for the offers, or a health filter would move its calls to a spare.
+    The instance still counts for the offers, or a health filter would move its calls to a spare.
     """
     if "Checks" not in entry or is_passing(entry):
         return False

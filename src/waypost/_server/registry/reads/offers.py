@@ -1,7 +1,6 @@
 """Apply ``_protocol.offers`` to the rows of a service in steps, because a service can be large."""
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -16,7 +15,7 @@ from waypost._server.runtime.chunking import (
     in_slices,
     sorted_cooperatively,
 )
-from waypost.model import Query, Record
+from waypost.model import Query, Record, is_pickable
 
 _AT_ONCE: Final = 200
 """The number of candidates in one step, which takes under a millisecond even if all differ."""
@@ -59,33 +58,41 @@ async def select_in_slices(
 
 
 def sample_of(
-    rule: RoutingRule | None, rows: Iterable[Row], tag: str, limit: int, shared_limit: int
+    rule: RoutingRule | None, rows: list[Row], tag: str, limit: int, shared_limit: int
 ) -> Steps[list[Record]]:
     """Return the first serving instances that have a lowercase tag in any case, if one is given.
 
     The result has at most ``limit`` instances. Versions with shares divide ``shared_limit`` by
     their shares instead, so that none of them is missing.
     """
-    offers, healthy, matches = Offers(rule), 0, list[tuple[Candidate, Row]]()
-    for batch in batches(rows):
-        some = [
-            (candidate_of(record), row)
-            for row, record in zip(batch, map(unpack, batch), strict=True)
-            if not tag or tag in map(str.lower, record.instance.tags)
-        ]
-        matches += some
-        counts = Counter(candidate for candidate, _ in some)
-        offers.add(counts)
-        healthy += sum(n for each, n in counts.items() if each.is_usable and not each.is_suspect)
-        if rule is None and healthy >= limit:
-            break  # No later instance can precede these.
-        yield
-    room = {version: math.ceil(share * shared_limit) for version, share in offers.shares.items()}
     records: list[Record] = []
-    for candidate, row in matches:
-        left = room.get(candidate.version, limit)
-        if left and len(records) < limit and offers[candidate].role == "serving":
-            room[candidate.version] = left - 1
-            records.append(unpack(row))
+    if rule is None:
+        # Only suspect instances can be spares, so a large service need not be read to its end.
+        for batch in batches(rows):
+            records += filter(is_pickable, _tagged(batch, tag))
+            if len(records) >= limit:
+                break
+            yield
+        if records:
+            return records[:limit]
+    matches, candidates = list[Row](), list[Candidate]()
+    for batch in batches(rows):
+        records = _tagged(batch, tag)
+        matches += map(pack, records) if tag else batch
+        candidates += map(candidate_of, records)
+        yield
+    offers = yield from offers_for(rule, candidates)
+    room = {version: math.ceil(share * shared_limit) for version, share in offers.shares.items()}
+    records, remaining = [], iter(candidates)
+    for batch in batches(matches):
+        for row, candidate in zip(batch, remaining, strict=False):
+            left = room.get(candidate.version, limit)
+            if left and len(records) < limit and offers[candidate].role == "serving":
+                room[candidate.version] = left - 1
+                records.append(unpack(row))
         yield
     return records
+
+
+def _tagged(rows: list[Row], tag: str) -> list[Record]:
+    return [r for r in map(unpack, rows) if not tag or tag in map(str.lower, r.instance.tags)]
