@@ -1,14 +1,14 @@
 """The JSON representations used by the HTTP API and the command line.
 
-Unlike in the wire format, fields are identified by name. Every instance field except ``site`` is
-always present.
+Unlike in the wire format, fields are identified by name. Every instance field except ``site`` and
+``role`` is always present.
 """
 
 from typing import Final
 
 import msgspec
 
-from waypost.model import SITE_KEY, Health, InstanceId, Record, Revision
+from waypost.model import SITE_KEY, Health, InstanceId, Record, Revision, Role
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):
@@ -52,9 +52,11 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     """The revision of the instance's last change."""
     site: str | msgspec.UnsetType = msgspec.UNSET
     """The site that the instance belongs to. Omitted for local instances."""
+    role: Role | msgspec.UnsetType = msgspec.UNSET
+    """Only in a watch: whether the instance gets calls, would if others failed, or cannot."""
 
 
-def instance_view(record: Record) -> InstanceView:
+def instance_view(record: Record, role: Role | msgspec.UnsetType = msgspec.UNSET) -> InstanceView:
     """Convert a record to its JSON representation."""
     instance = record.instance
     return InstanceView(
@@ -77,6 +79,7 @@ def instance_view(record: Record) -> InstanceView:
         session=record.session,
         revision=record.revision,
         site=instance.meta.get(SITE_KEY, msgspec.UNSET),
+        role=role,
     )
 
 

@@ -154,10 +154,14 @@ class Offers(dict[Candidate, Offer]):
     def serves(self, record: Record) -> bool:
         return self[candidate_of(record)].role == "serving"
 
+    def role_of(self, each: Candidate) -> Role:
+        """Return only the role, which needs no weights and is not cached."""
+        if not each.is_usable:
+            return "down"
+        return "serving" if self._serves(each.version, each.contact) else "spare"
+
     def __missing__(self, each: Candidate) -> Offer:
-        role: Role = "down"
-        if each.is_usable:
-            role = "serving" if self._serves(each.version, each.contact) else "spare"
+        role = self.role_of(each)
         tier_in_use = self._best[1] if self._usable else self._best_tier
         is_listed = not each.is_draining and tier_of(self._rule, each.version) <= tier_in_use
         division, fraction = self._division, 0.0

@@ -94,8 +94,13 @@ class Records:
 
     def rows(self) -> Iterator[Row]:
         """Yield the rows, ordered by service name."""
+        for _, rows in self.by_service():
+            yield from rows
+
+    def by_service(self) -> Iterator[tuple[ServiceName, list[Row]]]:
+        """Yield each service's name and a new list of its rows, ordered by name."""
         for number in sorted(self._included, key=self._names.__getitem__):
-            yield from self._rows[self._starts[number] : self._starts[number + 1]]
+            yield self._names[number], self._rows[self._starts[number] : self._starts[number + 1]]
 
     def only(self, is_wanted: Callable[[ServiceName], bool]) -> "Records":
         """Return the records of the services for which ``is_wanted`` returns True."""

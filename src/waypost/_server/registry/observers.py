@@ -9,6 +9,7 @@ from waypost._server.registry.consumers import Consumers
 from waypost._server.registry.reads.check_listeners import CheckEvents
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import ResponseCache
+from waypost._server.registry.reads.role_index import RoleIndex
 from waypost._server.registry.reads.watches import Watches
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Revision, ServiceName
@@ -32,6 +33,7 @@ class Observers:
 
     def __init__(self, catalog: Catalog, now_ns: int) -> None:
         self.responses = ResponseCache(catalog)
+        self.roles = RoleIndex(catalog)
         self.watches = Watches(catalog, scheduler().run)
         self.key_waits = KeyWaits()
         self.check_events = CheckEvents()
@@ -46,6 +48,7 @@ class Observers:
         """Notify the caches, watchers and waiting requests of the changes in one log entry."""
         if applied.changed:
             self.responses.forget(applied.changed)
+            self.roles.applied(applied.entry)
             for listener in self.on_services_changed:
                 listener(applied.changed)
             self.watches.publish(applied.entry, applied.rerouted)
@@ -61,6 +64,7 @@ class Observers:
         for listener in self.on_services_changed:
             listener({*names, *before.routing_rules, *catalog.routing_rules})
         self.responses.replace(catalog)
+        self.roles.replace(catalog)
         self.watches.replace(catalog)
         self.check_events.restored(catalog)
         self.key_waits.wake_all()

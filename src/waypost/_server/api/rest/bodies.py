@@ -777,7 +777,7 @@ class ChangeEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     kind: ChangeKind
     """Whether the instance was added (``up``), changed or removed (``down``)."""
     at_ms: int
-    """The cluster time of the change, as Unix time in milliseconds."""
+    """The cluster time of the change, as Unix time in milliseconds, or 0 if it is unknown."""
     instance: InstanceView
     """The instance after the change, or its last state if ``kind`` is ``down``."""
     by: str = ""

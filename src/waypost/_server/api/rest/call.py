@@ -37,7 +37,7 @@ class RestState:
         self.openapi = openapi
         """The encoded OpenAPI document."""
         self.metrics = HttpMetrics()
-        self.streams = EventStreams()
+        self.streams = EventStreams(features.registry.node.observers.roles)
         self.address_tests = BackgroundTests(features.reachability)
         self.responses = SharedResponses()
         """The encoded instances of large services."""

@@ -303,7 +303,9 @@ async def watch(call: Call) -> EventStream:
     # resume from.
     alone = next(iter(services)) if len(services) == 1 else ""
     items = follow(call.reads.across_sites(), PRINCIPAL.get(), alone, since, services)
-    return EventStream(streams, items, await anext(items), frozenset() if alone else services)
+    first = await anext(items)
+    missed = since, call.reads.revision
+    return EventStream(streams, items, first, frozenset() if alone else services, missed)
 
 
 # Node

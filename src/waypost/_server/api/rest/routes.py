@@ -649,7 +649,8 @@ OPERATIONS: Final = (
         description=(
             "The stream starts with a `snapshot` event, which has the `revision` and "
             "all `instances` regardless of health. Each `change` event is a "
-            "ChangeEvent. A `bookmark` event has only the `revision`. A bookmark can arrive "
+            "ChangeEvent. Every instance has a `role`, and a new role is also a change. "
+            "A `bookmark` event has only the `revision`. A bookmark can arrive "
             "at any time, and arrives about every ten seconds on an idle stream. "
             "To resume, send the last event id in `since` or `Last-Event-ID`. "
             "The node then sends the missed changes, or a snapshot if it has discarded "

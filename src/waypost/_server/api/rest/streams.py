@@ -6,25 +6,29 @@ plus the kernel's buffers, and the kernel drops its connection after ``server.UN
 
 The last event of each revision has that revision as its ``id``. A client that reconnects with the
 id in ``Last-Event-ID``, as browsers do automatically, receives only the changes that it missed.
+
+The changes of a batch are followed by an event for each other instance whose role has changed.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Collection, Iterator
-from itertools import islice
+from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
+from itertools import chain, pairwise
 from typing import Final
 
 import msgspec
 
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.wire import Changes
 from waypost._server.api.http_server.disconnects import run_until_disconnect
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.rest.bodies import ChangeEvent
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.registry.reads.role_index import RoleIndex, ServiceRoles
+from waypost._server.registry.reads.watches import ChangeBatch
 from waypost._server.registry.views.pull_watch import FEEDS_MAX, FeedItem, FeedSnapshot
-from waypost._server.runtime.chunking import joined
+from waypost._server.runtime.chunking import CHUNK_BYTES, batches, pause
 from waypost.errors import Overloaded
-from waypost.model import Change, Record, Revision
+from waypost.model import Change, Revision, Role, ServiceName
 
 log = logging.getLogger("waypost.api.http")
 
@@ -42,30 +46,27 @@ RECONNECT_MS: Final = 1000
 Browsers wait a few seconds by default. A shorter delay lets watches resume sooner after a node
 restarts.
 """
-_RECORDS_AT_ONCE: Final = 200
-"""The number of snapshot records to encode at a time.
 
-Small batches prevent a large snapshot from blocking the event loop.
-"""
-
+_Roles = Mapping[ServiceName, ServiceRoles]
 _encode = msgspec.json.Encoder().encode
 
 
 class EventStreams:
-    """State shared by all event streams: their count, the shutdown signal and an encoding cache."""
+    """State shared by all event streams: their count, the shutdown signal and two caches."""
 
-    def __init__(self) -> None:
+    def __init__(self, roles: RoleIndex) -> None:
+        self.roles = roles
         self.open = 0
         self.closing = asyncio.Event()
         self._latest: tuple[list[Change], bytes] = ([], b"")
 
-    def encoded(self, revision: Revision, changes: list[Change]) -> bytes:
+    def encoded(self, revision: Revision, changes: list[Change], roles: _Roles) -> bytes:
         """Encode changes as server-sent events.
 
         The most recent result is cached, because many streams send the same list of changes.
         """
         if changes is not self._latest[0]:
-            self._latest = (changes, b"".join(_changes(revision, changes)))
+            self._latest = (changes, b"".join(_changes(revision, changes, roles)))
         return self._latest[1]
 
     def admit(self) -> None:
@@ -89,15 +90,20 @@ class EventStream:
         items: AsyncGenerator[FeedItem],
         first: FeedItem,
         services: Collection[str],
+        missed: tuple[Revision, Revision],
     ) -> None:
         """Create a stream that sends ``first`` and then the remaining ``items``.
 
-        If ``services`` is not empty, only changes to those services are sent.
+        If ``services`` is not empty, only changes to those services are sent. ``missed`` has the
+        revision that a resuming client has, and the current one.
         """
         self._streams = streams
         self._items = items
         self._first = first
         self._services = services
+        self._sent, self._resumed_at = missed
+        self._chunk = bytearray()
+        self._bookmark_at = 0.0
 
     async def send(self, request: Request) -> None:
         """Send events until the client disconnects or the server stops."""
@@ -108,6 +114,8 @@ class EventStream:
             log.error("An event stream failed with an unexpected error.", exc_info=error)
         finally:
             self._streams.open -= 1
+            if not self._streams.open:
+                self._streams.roles.clear()
             await self._items.aclose()
         request.end_response()
 
@@ -118,59 +126,116 @@ class EventStream:
             (b"x-accel-buffering", b"no"),  # Disable response buffering in nginx.
         ]
         request.start_response(self.status_code, headers)
-        loop = asyncio.get_running_loop()
         await request.write(b"retry: %d\n\n" % RECONNECT_MS)
-        sent_at = loop.time()
         item = self._first
         while True:
-            for chunk in joined(self._events(item)):
-                await request.write(chunk)
-                await asyncio.sleep(0)  # Yield to the event loop between chunks.
-                sent_at = loop.time()
-            if loop.time() - sent_at >= BOOKMARK_S and isinstance(item, Changes):
-                await request.write(_bookmark(item.revision))
-                sent_at = loop.time()
+            if isinstance(item, FeedSnapshot):
+                await self._write_snapshot(request, item)
+            elif isinstance(item, ChangeBatch):
+                await self._write_batch(request, item)
+            else:
+                await self._add(request, _bookmark(item))
+            self._sent = item if isinstance(item, int) else item.revision
+            if not self._chunk and asyncio.get_running_loop().time() >= self._bookmark_at:
+                await self._add(request, _bookmark(self._sent))
+            await self._flush(request)
             item = await anext(self._items)
 
-    def _events(self, item: FeedItem) -> Iterator[bytes]:
-        if isinstance(item, FeedSnapshot):
-            yield from _snapshot(item.revision, iter(item.records))
-        elif isinstance(item, Changes):
-            if self._services:
-                yield from _changes(item.revision, self._filter_changes(item.changes))
+    async def _add(self, request: Request, part: bytes) -> None:
+        """Buffer a part of the response. Combining small parts reduces the number of writes."""
+        self._chunk += part
+        if len(self._chunk) >= CHUNK_BYTES:
+            await self._flush(request)
+
+    async def _flush(self, request: Request, shared: bytes = b"") -> None:
+        """Send the buffer and then ``shared``, which is not copied if the buffer is empty."""
+        if chunk := bytes(self._chunk) + shared:
+            self._chunk.clear()
+            await request.write(chunk)
+            await asyncio.sleep(0)  # Yield to the event loop between chunks.
+            self._bookmark_at = asyncio.get_running_loop().time() + BOOKMARK_S
+
+    async def _write_snapshot(self, request: Request, snapshot: FeedSnapshot) -> None:
+        head = b'event: snapshot\nid: %d\ndata: {"revision":%d,"instances":['
+        await self._add(request, head % (snapshot.revision, snapshot.revision))
+        separator = b""
+        for name, rows in snapshot.records.by_service():
+            if name in snapshot.remote:
+                roles = ServiceRoles(rows, snapshot.remote[name])
+                await roles.update()
             else:
-                yield self._streams.encoded(item.revision, item.changes)
-        else:
-            yield _bookmark(item)
+                roles = await self._streams.roles.current(name)
+            for some in batches(rows):
+                views = [instance_view(each, roles.of(each)) for each in map(unpack, some)]
+                await self._add(request, separator + _encode(views)[1:-1])
+                separator = b","
+                await pause()
+        await self._add(request, b"]}\n\n")
 
-    def _filter_changes(self, changes: list[Change]) -> list[Change]:
-        return [c for c in changes if c.record.instance.service in self._services]
+    async def _write_batch(self, request: Request, batch: ChangeBatch) -> None:
+        index, services, changes = self._streams.roles, self._services, batch.changes
+        names = {*batch.rerouted, *(each.record.instance.service for each in changes)}
+        if services:
+            names.intersection_update(services)
+            changes = [each for each in changes if each.record.instance.service in services]
+        roles, rows = dict[ServiceName, ServiceRoles](), list[Row]()
+        for name in sorted(names):
+            roles[name] = await index.current(name)
+            rows += index.reassigned(name, roles[name], batch, self._sent, self._resumed_at)
+            await pause()
+        if rows:
+            await self._write_with_roles(request, batch.revision, changes, rows, roles)
+        elif services:
+            for event in _changes(batch.revision, changes, roles):
+                await self._add(request, event)
+        elif changes:
+            await self._flush(request, self._streams.encoded(batch.revision, changes, roles))
+
+    async def _write_with_roles(
+        self,
+        request: Request,
+        revision: Revision,
+        changes: list[Change],
+        rows: list[Row],
+        roles: _Roles,
+    ) -> None:
+        """Send changes and then the roles of other instances, with an id only at the end."""
+        at_ms = changes[-1].at_ms if changes else 0
+        # A newer record gets its role with its own change.
+        others = (
+            Change(revision, "changed", each, at_ms) if each.revision <= self._sent else None
+            for each in map(unpack, rows)
+        )
+        last: Change | None = None
+        for change in chain(changes, others):
+            if change and last:
+                await self._add(request, _change(last, roles, None))
+            last = change or last
+            await pause()
+        if last:
+            await self._add(request, _change(last, roles, revision))
 
 
-def _snapshot(revision: Revision, records: Iterator[Record]) -> Iterator[bytes]:
-    yield b'event: snapshot\nid: %d\ndata: {"revision":%d,"instances":[' % (revision, revision)
-    separator = b""
-    while views := list(map(instance_view, islice(records, _RECORDS_AT_ONCE))):
-        yield separator + _encode(views)[1:-1]
-        separator = b","
-    yield b"]}\n\n"
-
-
-def _changes(revision: Revision, changes: list[Change]) -> Iterator[bytes]:
+def _changes(revision: Revision, changes: list[Change], roles: _Roles) -> Iterator[bytes]:
     """Yield one server-sent event per change.
 
     Only the last event of each revision has an id, so a client never resumes in the middle of a
     revision.
     """
-    for position, change in enumerate(changes, 1):
-        is_last = position == len(changes)
-        view = instance_view(change.record)
-        data = _encode(ChangeEvent(change.revision, change.kind, change.at_ms, view, change.by))
-        if is_last or changes[position].revision != change.revision:
-            id_ = revision if is_last else change.revision
-            yield b"event: change\nid: %d\ndata: %b\n\n" % (id_, data)
-        else:
-            yield b"event: change\ndata: %b\n\n" % data
+    for change, following in pairwise(changes):
+        is_last = following.revision != change.revision
+        yield _change(change, roles, change.revision if is_last else None)
+    if changes:
+        yield _change(changes[-1], roles, revision)
+
+
+def _change(change: Change, roles: _Roles, event_id: Revision | None) -> bytes:
+    record = change.record
+    role: Role = "down" if change.kind == "down" else roles[record.instance.service].of(record)
+    view = instance_view(record, role)
+    data = _encode(ChangeEvent(change.revision, change.kind, change.at_ms, view, change.by))
+    id_line = b"" if event_id is None else b"id: %d\n" % event_id
+    return b"event: change\n%bdata: %b\n\n" % (id_line, data)
 
 
 def _bookmark(revision: Revision) -> bytes:

@@ -69,7 +69,8 @@ class ChangeBatch:
         """Return the batch without the changes in lanes, except for the named ones."""
         if self._without_lanes is False:
             shown = self._keeping(())
-            self._without_lanes = len(shown.changes) == len(self.changes) or shown
+            has_lanes = len(shown.changes) < len(self.changes) or any(map(is_lane, self.rerouted))
+            self._without_lanes = shown if has_lanes else True
         if isinstance(self._without_lanes, bool):
             return self
         return self._keeping(named) if named else self._without_lanes
@@ -80,7 +81,8 @@ class ChangeBatch:
             for change in self.changes
             if not is_lane(name := change.record.instance.service) or name in lanes
         ]
-        return ChangeBatch(self.revision, changes, self.rerouted)
+        rerouted = [name for name in self.rerouted if not is_lane(name) or name in lanes]
+        return ChangeBatch(self.revision, changes, rerouted)
 
     @cached_property
     def anonymous(self) -> "ChangeBatch":

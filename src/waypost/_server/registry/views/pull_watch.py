@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.wire import Changes
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import share_of
 from waypost._server.registry.auth.principals import Principal
@@ -29,9 +29,11 @@ The limit bounds the memory use of each stream.
 class FeedSnapshot(msgspec.Struct, frozen=True):
     revision: int
     records: Records
+    remote: dict[str, RoutingRule | None]
+    """The rule of each name that involves a site. Every change to it causes a new snapshot."""
 
 
-FeedItem = FeedSnapshot | Changes | int
+FeedItem = FeedSnapshot | ChangeBatch | int
 """An item in a feed: a snapshot, a batch of changes, or the current revision if nothing changed."""
 
 
@@ -40,6 +42,7 @@ class Feed:
 
     def __init__(self, reads: ReadView, service: str, since: int, options: WatchOptions) -> None:
         self._reads = reads
+        self._is_named = bool(service or options.only)
         self._pending: list[FeedItem] = []
         self._pending_changes = 0
         self._wake = asyncio.Event()
@@ -55,16 +58,18 @@ class Feed:
 
     def send_snapshot(self, revision: int, records: Records) -> None:
         """Replace the buffered items with a snapshot, which supersedes them."""
-        self._pending = [FeedSnapshot(revision, records)]
+        reads, names = self._reads, records.services() if self._is_named else ()
+        remote = {name: reads.catalog.routing(name) for name in names if not reads.is_local(name)}
+        self._pending = [FeedSnapshot(revision, records, remote)]
         self._pending_changes = _PENDING_CHANGES_MAX
         self._wake.set()
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        if not batch.changes:
+        if not batch.changes and not batch.rerouted:
             self.send_bookmark(batch.revision)
             return
-        self._pending.append(Changes(batch.revision, batch.changes))
-        self._pending_changes += len(batch.changes)
+        self._pending.append(batch)
+        self._pending_changes += len(batch.changes) or len(batch.rerouted)
         self._wake.set()
 
     def send_bookmark(self, revision: int) -> None:

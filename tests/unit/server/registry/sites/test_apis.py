@@ -263,6 +263,19 @@ async def test_event_stream_of_several_services_spills_over(network: SiteNetwork
         assert re.search(r'"near".*"site":"b"', await anext(events))
 
 
+@pytest.mark.parametrize("query", ["pay", "pay.b", "pay&service=other"])
+async def test_event_stream_follows_a_remote_rollback(network: SiteNetwork, query: str) -> None:
+    a, b, _ = await network.pair()
+    for version in "12":
+        await b.register("pay", version, version=version)
+    async with a.client.stream("GET", f"/api/v1/watch?service={query}") as stream:
+        lines = (line async for line in stream.aiter_lines() if line.count('"role"') == 2)
+        roles = (re.findall(r'"role":"(\w+)"', line) async for line in lines)
+        assert await anext(roles) == ["serving", "serving"]
+        await b.features.routing.set_split("pay", {"1": 100})
+        assert await anext(roles) == ["serving", "spare"]
+
+
 async def test_xds_reports_the_site_as_the_region(network: SiteNetwork) -> None:
     a, b, _ = await network.pair(xds=True)
     reported: dict[str, list[tuple[str, int]]] = {}
