@@ -63,11 +63,11 @@ PAGES = {
         "The data that the client accepts and returns.",
         "Instance Record Change ResolveResult ServiceList ServiceSummary Drained Checked "
         "CheckState LoadReport Choice Candidate Split SplitList Rollout RolloutPlan "
-        "RolloutStatus RolloutList VersionFigures InstanceOverride "
+        "WatchEvent RolloutStatus RolloutList VersionFigures InstanceOverride "
         "OverrideList NodeStatus NodeProblem SiteStatus Build Description description_of "
         "DescriptionKind AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
         "OverrideField PolicyName RegistrationState RolloutFailureAction RolloutLabel RolloutState "
-        "Severity Source TrafficSource",
+        "Role Severity Source TrafficSource",
         "model",
     ),
     "exceptions": Page(

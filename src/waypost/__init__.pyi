@@ -82,7 +82,9 @@ from waypost.model import (
     Instance,
     LoadReport,
     Record,
+    Role,
     Source,
+    WatchEvent,
 )
 from waypost.simple import RequestOptions, ServiceConsumer, ServiceProvider, ServiceRegistry
 
@@ -138,6 +140,7 @@ __all__ = [
     "Rejected",
     "RequestOptions",
     "ResolveResult",
+    "Role",
     "Rollout",
     "RolloutFailureAction",
     "RolloutLabel",
@@ -174,6 +177,7 @@ __all__ = [
     "UnknownSession",
     "VersionFigures",
     "Watch",
+    "WatchEvent",
     "WaypostError",
     "connect",
     "current_lane",

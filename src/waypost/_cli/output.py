@@ -6,7 +6,7 @@ loaded when needed for terminal output.
 
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +19,7 @@ from waypost._protocol.health_checks import CheckState, CheckStatus
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.problems import NodeProblem
-from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, Record
+from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, InstanceKey, Record, Role
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -35,6 +35,7 @@ _COLUMNS: Final = (
     "ID",
     "ADDRESS",
     "HEALTH",
+    "ROLE",
     "SITE",
     "WEIGHT",
     "ZONE",
@@ -76,9 +77,14 @@ def print_json(value: object) -> None:
     sys.stdout.flush()
 
 
-def print_instances(records: Iterable[Record], note: str) -> None:
+def print_instances(
+    records: Iterable[Record], note: str, roles: Mapping[InstanceKey, Role] | None = None
+) -> None:
     """Print a table of instances, omitting empty columns."""
-    rows = [_instance_row(record) for record in sorted(records, key=lambda r: r.instance.id)]
+    rows = [
+        _instance_row(record, roles or {})
+        for record in sorted(records, key=lambda r: r.instance.id)
+    ]
     shown = [n for n in range(len(_COLUMNS)) if n < _ALWAYS_SHOWN or any(row[n] for row in rows)]
     print_table([_COLUMNS[n] for n in shown], [[row[n] for n in shown] for row in rows], note)
 
@@ -242,12 +248,13 @@ def time_text(at_ms: int) -> str:
     return time.strftime("%T" if is_today else "%F %T", at)
 
 
-def _instance_row(record: Record) -> "list[str | Text]":
+def _instance_row(record: Record, roles: Mapping[InstanceKey, Role]) -> "list[str | Text]":
     view = instance_view(record)
     return [
         view.id,
         join_host_port(view.host, view.port),
         health_text(record),
+        roles.get((record.instance.service, view.id), ""),
         record.site,
         "" if view.weight is None else f"{view.weight:g}",
         view.zone,

@@ -15,20 +15,15 @@ from typing import Final, Protocol
 
 import click
 import msgspec
-from msgspec.structs import replace
 
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import is_listed, log_events, log_warnings, run
 from waypost._cli.options import json_option, namespace_option, server_option
 from waypost._cli.terminal import warn
-from waypost._client.live_views import LiveView
-from waypost._client.registry import core_of
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.preference import WHY_SPARE, Preference
-from waypost._protocol.routing import RoutingRule
-from waypost.model import Change, Record
+from waypost.model import Record, WatchEvent
 
 DEBOUNCE_S: Final = 0.2
 """The delay between a change and running the ``--exec`` command.
@@ -40,8 +35,8 @@ _MARKS: Final = {
     "changed": ("~ changed", "yellow"),
     "down": ("- down   ", "red"),
 }
-State = Mapping[tuple[str, str], Record]
-"""The current records of a watch, keyed by service name and instance id."""
+State = Mapping[tuple[str, str], WatchEvent]
+"""The last event about each current instance, keyed by service name and instance id."""
 
 
 @click.command()
@@ -51,8 +46,8 @@ State = Mapping[tuple[str, str], Record]
     "command",
     metavar="CMD",
     help="Run this shell command at startup and after each batch of changes. It receives the "
-    "current instances as JSON on stdin, and the service name in $WAYPOST_SERVICE. With NAME, an "
-    "instance that the split keeps from getting calls is critical.",
+    "current instances as JSON on stdin, and the service name in $WAYPOST_SERVICE. Route calls to "
+    "the instances whose role is 'serving'.",
 )
 @namespace_option
 @server_option
@@ -61,8 +56,8 @@ def watch(name: str | None, command: str | None, namespace: str | None, server: 
     """Watch a service, or all services, for changes.
 
     The command prints the current instances of the service NAME, followed by an event (up, changed
-    or down) for each change. When the output is piped, each event is a line of JSON. With --exec,
-    events are printed only if you also pass --json.
+    or down) for each change of an instance or its role. When the output is piped, each event is a
+    line of JSON. With --exec, events are printed only if you also pass --json.
 
     \b
     Exit codes: 130 interrupted, 3 registry unavailable and no cached result.
@@ -98,23 +93,19 @@ async def _watch(server: str, namespace: str | None, service: str, command: str 
 async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence[Output]") -> int:
     """Send the initial state and all later changes to the outputs until the watch ends."""
 
-    def shown(changes: list[Change]) -> list[Change]:
+    def shown(changes: list[WatchEvent]) -> list[WatchEvent]:
         return [c for c in changes if service or is_listed(registry, c.record.instance.service)]
 
     async with registry.watch(service or None) as watch:
         await watch.ready()
         log_events()
-        core = core_of(registry)
-        if live_view := core.views.find(service and core.namespace.full_name(service)):
-            for hook in (each for each in outputs if isinstance(each, Hook)):
-                hook.follow_split(live_view)
         taking = asyncio.ensure_future(watch.take())
         # Yield to the event loop once, so that take() can start. If the service has instances,
         # take() returns them immediately. Otherwise, it stays pending.
         await asyncio.sleep(0)
-        state: dict[tuple[str, str], Record] = {}
+        state: dict[tuple[str, str], WatchEvent] = {}
         if taking.done():
-            state = {_key(change.record): change.record for change in shown(taking.result())}
+            state = {_key(change.record): change for change in shown(taking.result())}
             taking = asyncio.ensure_future(watch.take())
         for each in outputs:
             each.begin(watch, state)
@@ -123,7 +114,7 @@ async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence
             for change in changes:
                 state.pop(_key(change.record), None)
                 if change.kind != "down":
-                    state[_key(change.record)] = change.record
+                    state[_key(change.record)] = change
             for each in outputs if changes else ():
                 each.change(watch, changes, state)
             taking = asyncio.ensure_future(watch.take())
@@ -159,7 +150,7 @@ class Output(Protocol):
         """Handle the initial state."""
         ...
 
-    def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:
+    def change(self, watch: "waypost.Watch", changes: Sequence[WatchEvent], state: State) -> None:
         """Handle a batch of changes. ``state`` already includes them."""
         ...
 
@@ -173,14 +164,14 @@ class JsonLines:
     def begin(self, watch: "waypost.Watch", state: State) -> None:
         output.print_json({"event": "snapshot", **_as_json(self._service, watch, state)})
 
-    def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:  # noqa: ARG002
+    def change(self, watch: "waypost.Watch", changes: Sequence[WatchEvent], state: State) -> None:  # noqa: ARG002
         for change in changes:
             output.print_json(
                 {
                     "event": change.kind,
                     "revision": change.revision,
                     "at_ms": change.at_ms,
-                    "instance": instance_view(change.record),
+                    "instance": instance_view(change.record, change.role),
                     **({"by": change.by} if change.by else {}),
                 }
             )
@@ -192,11 +183,12 @@ class ChangeTable:
     def begin(self, watch: "waypost.Watch", state: State) -> None:
         if state:
             note = output.freshness_text(watch.revision, round(watch.age * 1000), str(watch.source))
-            output.print_instances(state.values(), note)
+            roles = {key: each.role for key, each in state.items()}
+            output.print_instances((each.record for each in state.values()), note, roles)
         else:
             click.secho("No instances are registered yet. Waiting for changes.", dim=True)
 
-    def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:  # noqa: ARG002
+    def change(self, watch: "waypost.Watch", changes: Sequence[WatchEvent], state: State) -> None:  # noqa: ARG002
         for change in changes:
             record = change.record
             output.print_line(
@@ -205,6 +197,7 @@ class ChangeTable:
                 f"{record.instance.shown_service}/{record.instance.id}",
                 join_host_port(record.instance.host, record.instance.port),
                 "" if change.kind == "down" else output.health_text(record),
+                "" if change.kind == "down" else change.role,
                 output.styled(record.why, "dim"),
             )
 
@@ -219,26 +212,13 @@ class Hook:
         self._command = command
         self._service = service
         self._latest: tuple[waypost.Watch, State] | None = None
-        self._rule: RoutingRule | None = None
         self._has_news = asyncio.Event()
-
-    def follow_split(self, live_view: LiveView) -> None:
-        """Run the command also when the split changes, which a watch does not report."""
-        loop = asyncio.get_running_loop()
-
-        def update() -> None:
-            if live_view.rule != self._rule:
-                self._rule = live_view.rule
-                loop.call_soon_threadsafe(self._has_news.set)
-
-        live_view.refreshes.append(update)
-        self._rule = live_view.rule
 
     def begin(self, watch: "waypost.Watch", state: State) -> None:
         self._latest = watch, state
         self._has_news.set()
 
-    def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:  # noqa: ARG002
+    def change(self, watch: "waypost.Watch", changes: Sequence[WatchEvent], state: State) -> None:  # noqa: ARG002
         self.begin(watch, state)
 
     async def run(self) -> int:
@@ -250,7 +230,7 @@ class Hook:
             self._has_news.clear()
             if self._latest is None:
                 continue
-            state = self._encode(*self._latest)
+            state = msgspec.json.encode(_as_json(self._service, *self._latest))
             process = await asyncio.create_subprocess_shell(
                 self._command, stdin=asyncio.subprocess.PIPE, env=env
             )
@@ -266,22 +246,13 @@ class Hook:
                     "again on the next change."
                 )
 
-    def _encode(self, watch: "waypost.Watch", state: State) -> bytes:
-        """Encode the instances with the spares as critical, so that a proxy obeys a rollback."""
-        is_spare = Preference(self._rule, state.values()).is_spare
-        shown = {
-            key: replace(each, health="critical", why=WHY_SPARE) if is_spare(each) else each
-            for key, each in state.items()
-        }
-        return msgspec.json.encode(_as_json(self._service, watch, shown))
-
 
 def _as_json(service: str, watch: "waypost.Watch", state: State) -> dict[str, object]:
     return {
         "service": service,
         "revision": watch.revision,
         "source": watch.source,
-        "instances": [instance_view(state[key]) for key in sorted(state)],
+        "instances": [instance_view(state[key].record, state[key].role) for key in sorted(state)],
     }
 
 

@@ -33,7 +33,7 @@ from waypost._client.service import LiveService, StartedCall
 from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost.errors import Rejected, Unavailable, WaypostError
-from waypost.model import Change, Health, Instance, Record, Revision, ServiceName, Source
+from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -229,7 +229,7 @@ class BlockingCall:
 class BlockingWatch(_Living[ChangeQueue]):
     """A blocking iterator over the changes to one service or to all services.
 
-    Create it with ``BlockingRegistry.watch``. It yields an "up" ``Change`` for each existing
+    Create it with ``BlockingRegistry.watch``. It yields an "up" ``WatchEvent`` for each existing
     instance, and then every later change once and in order, even across reconnects. A reader that
     falls far behind receives only the net changes. Iteration ends when the watch is closed, and can
     raise the same errors as ``ready``.
@@ -240,7 +240,7 @@ class BlockingWatch(_Living[ChangeQueue]):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Change:
+    def __next__(self) -> WatchEvent:
         if self._live is not None and self._live[1].is_closed:
             raise StopIteration
         watch = self._wrapped()

@@ -17,7 +17,7 @@ import logging
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, Self
 
@@ -39,13 +39,14 @@ from waypost._client.service_cache import (
     site_ages_ms,
 )
 from waypost._client.thread import ClientLoop, on_client_loop
-from waypost._client.view import Key, View, diff
+from waypost._client.view import Key, View
+from waypost._client.view_roles import ViewRoles
 from waypost._protocol import wire
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import HOLD_MAX_S, is_unconfirmed
 from waypost.errors import Unavailable, WaypostError
-from waypost.model import Change, Record, Revision, ServiceName, Source, is_resolvable
+from waypost.model import Change, Record, Revision, ServiceName, Source, WatchEvent, is_resolvable
 
 log = logging.getLogger("waypost.client")
 
@@ -108,6 +109,10 @@ class LiveView:
         """The service's routing rule. It changes together with the instances in ``view``."""
         self._next_rule: RoutingRule | None = None
         """The rule that takes effect with the next event of the watch."""
+        self._rules: dict[ServiceName, RoutingRule] = {}
+        """The rules in a view of all services. They change in the same way as ``rule``."""
+        self._next_rules: dict[ServiceName, RoutingRule | None] = {}
+        self._roles: ViewRoles | None = None
         self.lanes: tuple[str, ...] = ()
         """The service's lanes that have instances. They change in the same way as ``rule``."""
         self._next_lanes: tuple[str, ...] = ()
@@ -157,6 +162,13 @@ class LiveView:
     def is_known(self) -> bool:
         """Whether the view has been loaded, even if the service has no instances."""
         return self.view.source is not None
+
+    @property
+    def roles(self) -> ViewRoles:
+        """The roles of the instances, which are tracked only while the view has a watch."""
+        if self._roles is None:
+            self._roles = ViewRoles(self.view, lambda name: self._rules.get(name, self.rule))
+        return self._roles
 
     @property
     def is_replaceable(self) -> bool:
@@ -304,6 +316,7 @@ class LiveView:
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
         self._next_rule, self._next_lanes = self.rule if since else None, ()
+        self._next_rules = {}
         ages_ms = site_ages_ms(self.cached()) if since or connection.welcome.sites else None
         watch = wire.Watch(
             self.service,
@@ -313,7 +326,7 @@ class LiveView:
             holds_other_sites=ages_ms is not None,
             site_ages_ms=ages_ms,
             since_age_ms=max(1, time.time_ns() // 1_000_000 - self._as_of_ms) if since else 0,
-            rule=bool(self.service),
+            rule=True,
         )
         connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
 
@@ -359,6 +372,7 @@ class LiveView:
                     self._recall()
                     self._cached_revision = 0
                 reported = self.view.replace(cluster, snapshot.revision, parts)
+                self._next_rules = dict.fromkeys(self._rules) | self._next_rules
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
                 reported = self.view.apply(changes.revision, changes.changes)
@@ -375,6 +389,9 @@ class LiveView:
             case wire.RULE:
                 self._next_rule = wire.decode_rule(body)
                 return
+            case wire.RULES:
+                self._next_rules |= wire.decode_rules(body)
+                return
             case wire.LANES:
                 self._next_lanes = wire.decode_lanes(body)
                 return
@@ -389,7 +406,18 @@ class LiveView:
         self._missing = None
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
-        self._notify(reported)
+        self._notify(reported, self._apply_rules())
+
+    def _apply_rules(self) -> list[ServiceName]:
+        """Apply the ``RULES`` frames before an event, and return the services with a new rule."""
+        rules, self._next_rules = self._next_rules, {}
+        rerouted = [name for name, rule in rules.items() if rule != self._rules.get(name)]
+        for name in rerouted:
+            if rule := rules[name]:
+                self._rules[name] = rule
+            else:
+                del self._rules[name]
+        return rerouted
 
     def _wait_for_node(self) -> None:
         """Stop a watch whose node is behind the view, until the node is known to be current."""
@@ -468,7 +496,7 @@ class LiveView:
             for refresh in self.refreshes:
                 refresh()
 
-    def _notify(self, changes: list[Change]) -> None:
+    def _notify(self, changes: list[Change], rerouted: Iterable[ServiceName] = ()) -> None:
         if changes:
             self._saved_at = 0.0
             if self.refreshes:
@@ -481,11 +509,16 @@ class LiveView:
                 self._due = loop.call_at(self._rests_until, self._settle)
             else:
                 self._due = loop.call_soon(self._settle)
-        self._notify_followers(changes)
+        events: list[WatchEvent] = []
+        if self.watches:
+            events = self.roles.apply(changes, self.roles.services if self.service else rerouted)
+        else:
+            self._roles = None
+        self._notify_followers(events)
 
-    def _notify_followers(self, changes: list[Change]) -> None:
+    def _notify_followers(self, events: list[WatchEvent]) -> None:
         for watch in list(self.watches):
-            watch.notify(changes)
+            watch.notify(events)
         self._changed.set()
         self._changed.clear()
 
@@ -762,10 +795,10 @@ class LiveViews:
 class Watch:
     """An asynchronous iterator over the changes to one service or to all services.
 
-    Create it with ``Registry.watch``. It yields an "up" ``Change`` for each existing instance, and
-    then every later change once and in order, even across reconnects. A reader that falls far
-    behind receives only the net changes. If the time of a missed removal is unknown, its ``at_ms``
-    is 0.
+    Create it with ``Registry.watch``. It yields an "up" ``WatchEvent`` for each existing instance,
+    and then every later change of an instance or its role, once and in order, even across
+    reconnects. A reader that falls far behind receives only the net changes. If the time of a
+    change is unknown, its ``at_ms`` is 0.
 
     Iterate from one task only. Iteration ends when the watch is closed, and can raise the same
     errors as ``ready``.
@@ -777,7 +810,7 @@ class Watch:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Change:
+    async def __anext__(self) -> WatchEvent:
         if not self._queue.taken:
             await self._queue.fill()
         try:
@@ -785,7 +818,7 @@ class Watch:
         except IndexError:
             raise StopAsyncIteration from None
 
-    async def take(self) -> list[Change]:
+    async def take(self) -> list[WatchEvent]:
         """Wait for at least one change, and return all changes that are available.
 
         Returns:
@@ -844,7 +877,7 @@ class ChangeQueue:
     def __init__(self, live_view: LiveView, client_loop: ClientLoop, timeout_s: float) -> None:
         """Subscribe to a view. This must be called on ``client_loop``."""
         self._client_loop = client_loop
-        self.taken: deque[Change] = deque()
+        self.taken: deque[WatchEvent] = deque()
         """The changes that are ready to be delivered to the application.
 
         ``fill`` appends to this queue, and only the reading task removes items. If that task is
@@ -852,9 +885,9 @@ class ChangeQueue:
         """
         self.live_view = live_view
         self._timeout_s = timeout_s
-        self._known: dict[Key, Record] = {}
-        """The records that result from applying all changes that have been added to ``taken``."""
-        self._pending: deque[Change] = deque()
+        self._known: dict[Key, WatchEvent] = {}
+        """The last event about each current instance that has been added to ``taken``."""
+        self._pending: deque[WatchEvent] = deque()
         self._is_behind = False
         """Whether the buffer has overflowed and changes were dropped.
 
@@ -864,7 +897,7 @@ class ChangeQueue:
         """Whether the watch is closed. Only the client loop sets this flag."""
         self._changed = asyncio.Event()
         live_view.watches.add(self)
-        self.notify(diff({}, live_view.view.records, live_view.view.revision))
+        self.notify(live_view.roles.since({}))
 
     async def fill(self) -> None:
         """Wait for changes, and move them to the ``taken`` queue.
@@ -903,7 +936,7 @@ class ChangeQueue:
         self._pending.clear()
         self._changed.set()
 
-    def notify(self, changes: list[Change]) -> None:
+    def notify(self, changes: list[WatchEvent]) -> None:
         """Add changes to the buffer, and wake the task that is waiting to read them."""
         if not self._is_behind:
             if len(self._pending) + len(changes) > PENDING_MAX:
@@ -923,7 +956,7 @@ class ChangeQueue:
                     await self.live_view.ready(self._timeout_s)
             elif self._is_behind:
                 self._is_behind = False
-                self._pending.extend(diff(self._known, view.records, view.revision))
+                self._pending.extend(self.live_view.roles.since(self._known))
             else:
                 self._changed.clear()
                 await self._changed.wait()
@@ -936,13 +969,13 @@ class ChangeQueue:
         self.live_view.settle()  # Update ``Service`` objects before delivering the changes.
         self.taken.extend([self._pop() for _ in range(len(self._pending))])
 
-    def _pop(self) -> Change:
+    def _pop(self) -> WatchEvent:
         change = self._pending.popleft()
         key = change.record.instance.service, change.record.instance.id
         if change.kind == "down":
             self._known.pop(key, None)
         else:
-            self._known[key] = change.record
+            self._known[key] = change
         return change
 
 

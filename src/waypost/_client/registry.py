@@ -973,7 +973,7 @@ class Registry:
         """Watch a service for changes.
 
         The watch first yields an "up" change for each existing instance, and then every later
-        change, once and in order.
+        change of an instance or its role, once and in order.
 
         Args:
             name: The service name, or None to watch all services.

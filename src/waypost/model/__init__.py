@@ -62,9 +62,11 @@ __all__ = [
     "LoadReport",
     "Record",
     "Revision",
+    "Role",
     "ServiceName",
     "SessionId",
     "Source",
+    "WatchEvent",
 ]
 
 ServiceName = str
@@ -226,7 +228,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A change to one instance, as reported by a watch.
+    """A change to one instance.
 
     Attributes:
         revision: The revision of the change. Changes that were committed together share it.
@@ -243,6 +245,19 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     record: Record
     at_ms: int
     by: str = ""
+
+
+class WatchEvent(Change, frozen=True, gc=False):
+    """A ``Change`` that a watch reports, with the instance's role.
+
+    If a split, a rollout or another instance changes only the role, ``kind`` is "changed" and
+    ``record`` is the same as before.
+
+    Attributes:
+        role: The role after the change. Call the instances that are "serving".
+    """
+
+    role: Role = "down"
 
 
 class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -119,9 +119,9 @@ def test_terminal_shows_a_table_and_a_line_per_change(
     assert shown.code == 130
     lines = shown.out.splitlines()
     assert lines[0].split()[:3] == ["ID", "ADDRESS", "HEALTH"]
-    assert lines[2].split() == ["s1", "127.1.0.1:8000", "passing"]
+    assert lines[2].split() == ["s1", "127.1.0.1:8000", "passing", "serving"]
     assert [line.split()[1:] for line in lines[4:6]] == [
-        ["+", "up", "shown/s2", "127.1.0.1:8000", "passing"],
+        ["+", "up", "shown/s2", "127.1.0.1:8000", "passing", "serving"],
         ["-", "down", "shown/s2", "127.1.0.1:8000", "deregistered"],
     ]
 
@@ -152,23 +152,23 @@ def test_exec_runs_at_the_start_and_after_each_change(
     assert set(json.loads(last)) == {"service", "revision", "source", "instances"}
 
 
-def test_exec_shows_a_version_without_a_share_as_critical(
+def test_exec_shows_a_version_without_a_share_as_spare(
     cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
 ) -> None:
     out = tmp_path / "out"
 
-    def healths() -> list[str]:
+    def roles() -> list[str]:
         lines = out.read_text().splitlines() if out.exists() else []
-        return [each["health"] for line in lines[-1:] for each in json.loads(line)["instances"]]
+        return [each["role"] for line in lines[-1:] for each in json.loads(line)["instances"]]
 
     with (
         registry.register("rolled", host="127.0.0.1", port=1, id="a", version="1"),
         registry.register("rolled", host="127.0.0.1", port=2, id="b", version="2"),
         cli.start("watch", "rolled", "--exec", f"cat >> {out}", server=server),
     ):
-        poll_until(lambda: healths() == ["passing", "passing"], "the first run is complete")
+        poll_until(lambda: roles() == ["serving", "serving"], "the first run is complete")
         cli.run("split", "rolled", "1=100", server=server)
-        poll_until(lambda: healths() == ["passing", "critical"], "the split causes a run")
+        poll_until(lambda: roles() == ["serving", "spare"], "the split causes a run")
 
 
 def test_exec_merges_changes_that_arrive_during_a_run(

@@ -285,7 +285,7 @@ async def test_every_view_is_updated_before_a_change_is_delivered() -> None:
         registry._views._take(wire.CHANGES, watch_id, body)  # Do not yield to the event loop.
         changes = await anext(watch)
 
-        assert changes == up
+        assert changes.record == up.record
         assert [instance.id for instance in orders.instances] == ["o1"]
 
 
