@@ -84,6 +84,7 @@ STAGES = (
             "tests/unit/server/api/nacos/test_grpc.py",
             "tests/unit/server/api/rest/test_connection.py",
             "tests/unit/server/api/rest/test_routes.py",
+            "tests/unit/server/api/xds/test_resources.py",
             "tests/unit/server/api/xds/test_server.py",
             "tests/unit/server/features/access/test_workload_logins.py",
             "tests/unit/server/features/diagnostics/test_history.py",

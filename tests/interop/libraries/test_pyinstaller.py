@@ -97,7 +97,8 @@ from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost._server.runtime.event_loop import new_event_loop
 
-node = ServerThread(ServerConfig(native_port=0, http_port=0), loop_factory=new_event_loop).start()
+config = ServerConfig(native_port=0, http_port=0, xds_port=0)
+node = ServerThread(config, loop_factory=new_event_loop).start()
 print(httpx.get(f"http://{node.server.http_address}/console/main.js").status_code, exact_version())
 node.stop()
 
@@ -154,7 +155,8 @@ def test_bundle_leaves_out_unused_libraries(tmp_path: Path) -> None:
 
 def test_single_file_from_a_wheel_runs_servers_and_clients(tmp_path: Path) -> None:
     excluded = [f"--exclude-module={name}" for name in _UNUSED]
-    bundle(tmp_path, LARGE, "--onefile", *excluded, path=(install_wheel(tmp_path),))
+    options = "--onefile", "--collect-submodules=google.protobuf", *excluded
+    bundle(tmp_path, LARGE, *options, path=(install_wheel(tmp_path),))
     output = output_of(tmp_path / "dist/program")
 
     assert output[:7] == [

@@ -4,14 +4,12 @@ An entry has the resources of one service that were sent for one token, and for 
 the client has selected, if any. A running client keeps the entry current, and otherwise the agent
 refreshes it like any other lookup. Envoy's wildcard subscription is not cached, because it would
 fill the cache with every service.
-
-The field numbers come from Envoy's ``discovery.proto``.
 """
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 import msgspec
 
@@ -23,14 +21,14 @@ from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.session import AgentSession
 from waypost._server.agent.tunnels import BACKGROUND, Request
 from waypost._server.api.xds import tunnel as frames
+from waypost._server.api.xds.messages import DELTA_REQUEST, DELTA_RESPONSE, SOTW_RESPONSE
 from waypost._server.api.xds.names import service_of
 from waypost._server.api.xds.resources import EDS, LDS, Kind, Resource
+from waypost._server.api.xds.schema import ANY, Message, encode, parse
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.api.xds.stream import Response
 from waypost._server.api.xds.tunnel import Opening, Status, Tunnel
 from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
-from waypost._server.interop import protobuf
-from waypost._server.interop.protobuf import FieldValues
 from waypost._server.runtime.chunking import cooperatively
 
 RESOURCES_MAX: Final = 4 + 2 * LANES_PER_SERVICE_MAX
@@ -57,11 +55,12 @@ class XdsCache:
         self, response: bytes, token: str, namespace: str, request: Request, followed: set[Key]
     ) -> None:
         """Store a state-of-the-world response, and add the keys to a stream's ``followed``."""
-        fields, owner = FieldValues(response), sha256_of(token)
-        kind, version = fields.octets(4).decode(), fields.octets(1).decode()
+        message, owner = parse(SOTW_RESPONSE, response), sha256_of(token)
+        kind, version = message.type_url, message.version_info
+        bodies: Iterable[bytes] = message.resources
         account, is_default = self._session.accounts.of(request), not request.token
-        async for body in cooperatively(fields.repeated(2)):
-            name = _fields_of(body).octets(1).decode()
+        async for body in cooperatively(bodies):
+            name = _unpack(body).cluster_name if kind == EDS else _unpack(body).name
             key = _key_of(owner, namespace, name)
             resources = self._resources_of(key)
             if not resources and kind != LDS:
@@ -161,8 +160,7 @@ class XdsCache:
             request=XDS_SUBJECT,
             uses_default_token=is_default,
             is_disposable=not any(
-                kind == EDS and _fields_of(body).repeated(2)
-                for (kind, _), body in resources.items()
+                kind == EDS and _unpack(body).endpoints for (kind, _), body in resources.items()
             ),
             counters=(counter_of(_parts_of(key[1])[1]),),
             stamp=stamp,
@@ -180,24 +178,26 @@ def _parts_of(subject: bytes) -> tuple[str, str]:
     return namespace, service
 
 
-def _node_of(machine: str, namespace: str) -> bytes:
-    """Encode the ``Node`` message of a refresh."""
-    cluster = namespace and NAMESPACE_PREFIX + namespace
-    return protobuf.message(1, machine.encode()) + protobuf.message(2, cluster.encode())
+def _node_of(machine: str, namespace: str) -> Message:
+    """Return the ``Node`` message of a refresh."""
+    return {"id": machine, "cluster": namespace and NAMESPACE_PREFIX + namespace}
 
 
-def _fields_of(body: bytes) -> FieldValues:
-    """Unpack a resource. Field 1 is its name, and field 2 of an assignment has the localities."""
-    return FieldValues(FieldValues(body).octets(2))
+def _unpack(body: bytes) -> Any:
+    packed = parse(ANY, body)
+    return parse(packed.type_url, packed.value)
 
 
-async def _fetch(tunnel: Tunnel, cached: Resources, node: bytes) -> tuple[Resources, str] | Status:
+async def _fetch(
+    tunnel: Tunnel, cached: Resources, node: Message
+) -> tuple[Resources, str] | Status:
     """Request resources again, and return those that still exist with the node's version."""
     names = defaultdict[Kind, list[str]](list)
     for kind, name in cached:
         names[kind].append(name)
     for kind, subscribed in names.items():
-        await tunnel.write(frames.MESSAGE, b"".join(_delta_request(node, kind, subscribed)))
+        request = {"node": node, "type_url": kind, "resource_names_subscribe": subscribed}
+        await tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, request))
     resources, pending, version = dict(cached), set(cached), ""
     while True:
         if not pending:  # Otherwise, drains would wait for this client to reconnect.
@@ -206,20 +206,13 @@ async def _fetch(tunnel: Tunnel, cached: Resources, node: bytes) -> tuple[Resour
         if frame == frames.STATUS:
             status = await tunnel.read_status(size)
             return status if pending else (resources, version)
-        fields = FieldValues(await tunnel.read_body(size))
-        kind, version = fields.octets(4).decode(), fields.octets(1).decode()
-        for each in map(FieldValues, fields.repeated(2)):
-            resources[kind, each.octets(3).decode()] = each.octets(2)
-            pending.discard((kind, each.octets(3).decode()))
-        for removed in map(bytes.decode, fields.repeated(6)):
+        response = parse(DELTA_RESPONSE, await tunnel.read_body(size))
+        kind, version = response.type_url, response.system_version_info
+        for each in response.resources:
+            resources[kind, each.name] = each.resource
+            pending.discard((kind, each.name))
+        for removed in response.removed_resources:
             resources.pop((kind, removed), None)
             pending.discard((kind, removed))
-        ack = protobuf.message(2, kind.encode()) + protobuf.message(6, fields.octets(5))
-        await tunnel.write(frames.MESSAGE, ack)
-
-
-def _delta_request(node: bytes, kind: Kind, names: list[str]) -> Iterator[bytes]:
-    yield protobuf.message(1, node)
-    yield protobuf.message(2, kind.encode())
-    for name in names:
-        yield protobuf.message(3, name.encode())
+        ack = {"type_url": kind, "response_nonce": response.nonce}
+        await tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, ack))

@@ -1,4 +1,4 @@
-"""The subset of the Protocol Buffers wire format that Waypost's gRPC messages need.
+"""The subset of the Protocol Buffers wire format for Nacos, etcd and gRPC health checks.
 
 A message is a sequence of fields in any order. Each field starts with the varint ``number << 3 |
 type``, followed by a varint (type 0) or by length-prefixed bytes (type 2). Fields with default
@@ -6,8 +6,6 @@ values are omitted, and unknown fields are skipped.
 
 Source: protobuf.dev/programming-guides/encoding.
 """
-
-import struct
 
 from waypost.errors import ProtocolViolation
 
@@ -44,11 +42,6 @@ def chosen(field: int, value: int) -> bytes:
     return varint(field << 3 | _VARINT) + varint(value)
 
 
-def double(field: int, value: float) -> bytes:
-    """Encode a double field."""
-    return varint(field << 3 | _FIXED64) + struct.pack("<d", value)
-
-
 def octets(field: int, value: bytes) -> bytes:
     """Encode a bytes or string field, omitting it if the value is empty."""
     return message(field, value) if value else b""
@@ -56,17 +49,10 @@ def octets(field: int, value: bytes) -> bytes:
 
 def message(field: int, encoded: bytes) -> bytes:
     """Encode an embedded message field, even if the message is empty."""
-    return prefix(field, len(encoded)) + encoded
-
-
-def prefix(field: int, length: int) -> bytes:
-    """Encode the key and length that precede the content of a bytes, string or message field."""
-    key = field << 3 | _BYTES
-    # Use a fast path if the key and the length each fit in one byte. Speed matters here, because
-    # the xDS API calls this function for every endpoint.
-    if key < 0x80 and length < 0x80:
-        return bytes((key, length))
-    return varint(key) + varint(length)
+    key, length = field << 3 | _BYTES, len(encoded)
+    if key < 0x80 and length < 0x80:  # Each fits in one byte, as in most fields.
+        return bytes((key, length)) + encoded
+    return varint(key) + varint(length) + encoded
 
 
 class FieldValues:

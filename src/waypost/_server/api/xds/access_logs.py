@@ -32,7 +32,6 @@ from waypost._protocol.statuses import (
 )
 from waypost._protocol.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
 from waypost._protocol.traffic import PATIENCE_S, STREAM_S, TrafficReport
-from waypost._server.api.xds.messages import parse
 from waypost._server.api.xds.names import MARKED_SUFFIX, ROUTE_PREFIX
 from waypost._server.api.xds.report_reader import (
     CHARS_PER_ENTRY,
@@ -40,6 +39,7 @@ from waypost._server.api.xds.report_reader import (
     AddressesOf,
     ReportReader,
 )
+from waypost._server.api.xds.schema import parse
 from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, ServiceName, is_lane
@@ -105,7 +105,7 @@ class AccessLogs(ReportReader):
 
     def read(self, data: bytes) -> Iterator[int]:
         """Count the entries of a ``StreamAccessLogsMessage``."""
-        message = parse("StreamAccessLogsMessage", data)
+        message = parse("envoy.service.accesslog.v3.StreamAccessLogsMessage", data)
         self._identify(message.identifier)
         cost = 0
         targets: dict[tuple[str, bytes, bool], _Target | None] = {}
@@ -139,7 +139,7 @@ class AccessLogs(ReportReader):
         steps = self._addresses_of(service) if service else None
         if steps is None or not (addresses := (yield from steps)):
             return None
-        address = parse("Address", encoded_address).socket_address
+        address = parse("envoy.config.core.v3.Address", encoded_address).socket_address
         found = addresses.find(join_host_port(address.address, address.port_value), _BUFFERED_MS)
         instance_id, version = found or ("", "")
         return service, instance_id, version, is_marked or is_lane(service)

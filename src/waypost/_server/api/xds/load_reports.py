@@ -12,10 +12,9 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from waypost._protocol.statuses import UNKNOWN
-from waypost._server.api.xds.messages import parse
 from waypost._server.api.xds.names import version_in
 from waypost._server.api.xds.report_reader import CHARS_PER_ENTRY, STEP_COST, ReportReader
-from waypost._server.api.xds.schema import encode
+from waypost._server.api.xds.schema import duration, encode, parse
 from waypost.errors import Invalid
 from waypost.model import ServiceName, is_lane
 from waypost.model._limits import STRING_CHARS_MAX
@@ -33,12 +32,12 @@ class LoadReports(ReportReader):
 
     def request(self, interval_s: float) -> bytes:
         """Return the message that requests the reports of all clusters."""
-        fields = {"load_reporting_interval": interval_s, "send_all_clusters": True}
-        return encode("LoadStatsResponse", fields)
+        fields = {"load_reporting_interval": duration(interval_s), "send_all_clusters": True}
+        return encode("envoy.service.load_stats.v3.LoadStatsResponse", fields)
 
     def read(self, data: bytes) -> Iterator[int]:
         """Count the calls in a ``LoadStatsRequest``."""
-        message = parse("LoadStatsRequest", data)
+        message = parse("envoy.service.load_stats.v3.LoadStatsRequest", data)
         if message.node.user_agent_name == "envoy":
             raise Invalid(
                 "Envoy's load reports would count the requests in its access logs twice. Remove "

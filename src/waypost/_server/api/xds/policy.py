@@ -15,7 +15,7 @@ from typing import Final
 from waypost._balance.outliers import EJECTED_NS, EJECTED_NS_MAX
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS
 from waypost._server.api.xds.names import GRPC, HTTP1, HTTP2, Variant
-from waypost._server.api.xds.schema import Message
+from waypost._server.api.xds.schema import Message, class_of, duration, pack
 
 CONNECT_TIMEOUT_S: Final = 5
 """The timeout for connecting to an instance. It matches Envoy's default."""
@@ -57,7 +57,8 @@ _SERVER_NAME_CHARS_MAX: Final = 255
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _TLS_CONTEXT: Final = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
 _OTHER_HOST: Final = "envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate"
-_USES_TLS: Final[Message] = {"fields": {"tls": {"bool_value": True}}}
+_USES_TLS: Final = class_of("google.protobuf.Struct")()
+_USES_TLS["tls"] = True
 
 TLS_METADATA: Final[Message] = {"filter_metadata": {"envoy.transport_socket_match": _USES_TLS}}
 """The metadata that makes Envoy connect to an endpoint with TLS."""
@@ -65,12 +66,13 @@ TLS_METADATA: Final[Message] = {"filter_metadata": {"envoy.transport_socket_matc
 
 def _forwarding(retry_on: str) -> Message:
     return {
-        "timeout": 0,  # The default of 15 s includes the body. Callers have their own timeouts.
+        # The default of 15 s includes the body. Callers have their own timeouts.
+        "timeout": duration(0),
         "upgrade_configs": [{"upgrade_type": "websocket"}],
         "retry_policy": {
             "retry_on": retry_on,
-            "num_retries": _RETRIES,
-            "retry_host_predicate": [{"name": "other", "typed_config": {"@type": _OTHER_HOST}}],
+            "num_retries": {"value": _RETRIES},
+            "retry_host_predicate": [{"name": "other", "typed_config": pack(_OTHER_HOST, {})}],
             "host_selection_retry_max_attempts": _PICKS_PER_RETRY,
         },
     }
@@ -103,17 +105,17 @@ ENVOY_ROUTES: Final[Routes] = (
 GRPC_ROUTES: Final[Routes] = (([], GRPC, {}),)
 
 _FAILING_OUTLIERS: Final[Message] = {
-    "interval": _JUDGED_S,
-    "base_ejection_time": EJECTED_NS / 1e9,
-    "max_ejection_time": EJECTED_NS_MAX / 1e9,
-    "max_ejection_percent": _EJECTED_PERCENT_MAX,
-    "enforcing_failure_percentage": 100,
-    "failure_percentage_threshold": _FAILING_PERCENT,
-    "failure_percentage_request_volume": _JUDGED_CALLS_MIN,
-    "failure_percentage_minimum_hosts": 2,  # Another instance must be serving calls.
+    "interval": duration(_JUDGED_S),
+    "base_ejection_time": duration(EJECTED_NS / 1e9),
+    "max_ejection_time": duration(EJECTED_NS_MAX / 1e9),
+    "max_ejection_percent": {"value": _EJECTED_PERCENT_MAX},
+    "enforcing_failure_percentage": {"value": 100},
+    "failure_percentage_threshold": {"value": _FAILING_PERCENT},
+    "failure_percentage_request_volume": {"value": _JUDGED_CALLS_MIN},
+    "failure_percentage_minimum_hosts": {"value": 2},  # Another instance must be serving calls.
     # This rule ejects an instance for any number of errors if its peers have none, which would
     # hide a faulty version from its rollout.
-    "enforcing_success_rate": 0,
+    "enforcing_success_rate": {"value": 0},
 }
 
 
@@ -123,7 +125,7 @@ def grpc_cluster_policy(*, has_peers: bool) -> Message:
     gRPC would fail every call if the only instance were ejected. Omitting the outlier detection
     also ends an earlier ejection of that instance.
     """
-    limits = {"circuit_breakers": {"thresholds": [{"max_requests": _UNLIMITED}]}}
+    limits = {"circuit_breakers": {"thresholds": [{"max_requests": {"value": _UNLIMITED}}]}}
     return {**limits, "outlier_detection": _FAILING_OUTLIERS} if has_peers else limits
 
 
@@ -137,21 +139,21 @@ def envoy_cluster_policy(variant: Variant, server_name: str) -> Message:
     if variant == HTTP1:
         protocol = {
             "explicit_http_config": {"http_protocol_options": {}},
-            "common_http_protocol_options": {"idle_timeout": _IDLE_CONNECTION_S},
+            "common_http_protocol_options": {"idle_timeout": duration(_IDLE_CONNECTION_S)},
         }
-    tls = {"@type": _TLS_CONTEXT, "sni": server_name[:_SERVER_NAME_CHARS_MAX]}
+    tls = pack(_TLS_CONTEXT, {"sni": server_name[:_SERVER_NAME_CHARS_MAX]})
     limits = {
-        "max_connections": _UNLIMITED,
-        "max_pending_requests": _UNLIMITED,
-        "max_requests": _UNLIMITED,
+        "max_connections": {"value": _UNLIMITED},
+        "max_pending_requests": {"value": _UNLIMITED},
+        "max_requests": {"value": _UNLIMITED},
         "retry_budget": {
             "budget_percent": {"value": _RETRY_PERCENT},
-            "min_retry_concurrency": _RETRIES_OPEN_MIN,
+            "min_retry_concurrency": {"value": _RETRIES_OPEN_MIN},
         },
     }
     return {
-        "connect_timeout": CONNECT_TIMEOUT_S,
-        "typed_extension_protocol_options": {_HTTP_OPTIONS: {"@type": _HTTP_OPTIONS, **protocol}},
+        "connect_timeout": duration(CONNECT_TIMEOUT_S),
+        "typed_extension_protocol_options": {_HTTP_OPTIONS: pack(_HTTP_OPTIONS, protocol)},
         "transport_socket_matches": [
             {
                 "name": "tls",
@@ -162,10 +164,11 @@ def envoy_cluster_policy(variant: Variant, server_name: str) -> Message:
         "circuit_breakers": {"thresholds": [limits]},
         "outlier_detection": {
             **_FAILING_OUTLIERS,
-            "always_eject_one_host": True,
+            "always_eject_one_host": {"value": True},
             "split_external_local_origin_errors": True,
-            "consecutive_local_origin_failure": _UNREACHED,
-            "enforcing_local_origin_success_rate": 0,
-            "enforcing_consecutive_5xx": 0,  # Five requests for a broken path would be enough.
+            "consecutive_local_origin_failure": {"value": _UNREACHED},
+            "enforcing_local_origin_success_rate": {"value": 0},
+            # Five requests for a broken path would be enough.
+            "enforcing_consecutive_5xx": {"value": 0},
         },
     }

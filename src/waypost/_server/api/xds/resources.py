@@ -48,7 +48,7 @@ from waypost._server.api.xds.names import (
     short_resource,
     variant_of,
 )
-from waypost._server.api.xds.schema import TYPE_PREFIX, Message, encode, pack
+from waypost._server.api.xds.schema import ANY, TYPE_PREFIX, Message, class_of, encode, pack
 from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
 from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.registry.reads.catalog_reader import CatalogReader
@@ -82,7 +82,10 @@ _MANAGER: Final = (
     "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
 )
 _ROUTER: Final = "envoy.extensions.filters.http.router.v3.Router"
+_LOCALITY: Final = "envoy.config.endpoint.v3.LocalityLbEndpoints"
 _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
+_SAME_SERVER: Final = class_of("envoy.config.core.v3.ConfigSource")()
+_SAME_SERVER.self.SetInParent()  # The constructors of pure-Python protobuf reject this name.
 log = logging.getLogger("waypost.api.xds")
 _NAMES_PER_SERVICE_MAX: Final = 48 + 6 * LANES_PER_SERVICE_MAX
 """The maximum number of cached resources per service.
@@ -129,21 +132,21 @@ def encode_resource(
     kind: Kind, name: str, service: ServiceName, assignments: Assignments = _EMPTY
 ) -> Resource:
     """Encode a service's resource of the given type, under the name that the client requested."""
-    body = pack(kind, encode(short(kind), _BUILDERS[kind](name, service, assignments)))
+    encoded = encode(kind, _BUILDERS[kind](name, service, assignments))
+    body = encode(ANY, {"type_url": kind, "value": encoded})
     version = hashlib.blake2b(body, digest_size=8).hexdigest()
     return Resource(name, version, body)
 
 
 def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
     manager = {
-        "@type": _MANAGER,
         "rds": {
             "route_config_name": name_of(service, lane_of(name), GRPC),
             "config_source": _BY_ADS,
         },
-        "http_filters": [{"name": "router", "typed_config": {"@type": _ROUTER}}],
+        "http_filters": [{"name": "router", "typed_config": pack(_ROUTER, {})}],
     }
-    return {"name": name, "api_listener": {"api_listener": manager}}
+    return {"name": name, "api_listener": {"api_listener": pack(_MANAGER, manager)}}
 
 
 def _routes(name: str, service: ServiceName, assignments: Assignments) -> Message:
@@ -171,7 +174,7 @@ def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Messa
     if variant == GRPC:
         endpoints = name_of(service, lane)
         fields: Message = {
-            "lrs_server": {"self": {}},  # Makes gRPC send load reports.
+            "lrs_server": _SAME_SERVER,  # Makes gRPC send load reports.
             **policy.grpc_cluster_policy(has_peers=assignments.has_peers),
         }
     else:
@@ -204,11 +207,11 @@ def _localities(localities: list[Locality]) -> Steps[tuple[bytes, ...]]:
     for locality in localities:
         place = {"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone}
         header = {
-            "locality": {key: value for key, value in place.items() if value},
-            "load_balancing_weight": locality.weight,
+            "locality": place,
+            "load_balancing_weight": {"value": locality.weight},
         }
         # Concatenating encoded messages merges their fields.
-        parts = [encode("LocalityLbEndpoints", header)]
+        parts = [encode(_LOCALITY, header)]
         for endpoint in locality.endpoints:
             parts.append(_endpoint(endpoint))
             yield
@@ -223,11 +226,11 @@ def _endpoint(endpoint: XdsEndpoint) -> bytes:
     entry: dict[str, object] = {
         "endpoint": {"address": {"socket_address": address}},
         "health_status": "HEALTHY",
-        "load_balancing_weight": endpoint.weight,
+        "load_balancing_weight": {"value": endpoint.weight},
     }
     if endpoint.uses_tls:
         entry["metadata"] = policy.TLS_METADATA
-    return encode("LocalityLbEndpoints", {"lb_endpoints": [entry]})
+    return encode(_LOCALITY, {"lb_endpoints": [entry]})
 
 
 def _spelling_of(kind: Kind, name: str, namespace: Namespace) -> str:

@@ -1,4 +1,4 @@
-"""Check the hand-written xDS encoding against the generated protobuf classes."""
+"""Check the xDS encoding against the generated protobuf classes."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ from waypost._server.api.xds.resources import (
     encode_resource,
 )
 from waypost._server.api.xds.sotw import SotwRequest
-from waypost._server.api.xds.stream import Response
+from waypost._server.api.xds.stream import NAMES_AT_ONCE, Response
 from waypost._server.runtime.chunking import at_once
 from waypost.errors import Invalid
 
@@ -130,8 +130,7 @@ def test_version_depends_only_on_content(kind: str) -> None:
 
 
 def test_responses_decode_with_the_generated_classes() -> None:
-    # These sizes lie around the points at which a length prefix needs another byte.
-    some = [encode_resource(RDS, "o" * n, "orders") for n in (1, 30, 63)]
+    some = [encode_resource(RDS, f"o{n}", "orders") for n in range(NAMES_AT_ONCE + 1)]
     many = [record(f"i{n}", f"10.0.{n >> 8}.{n & 255}") for n in range(1_000)]
     some.append(encode_resource(EDS, "orders", "orders", at_once(assignments_of(many, None))))
 
