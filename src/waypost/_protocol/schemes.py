@@ -1,22 +1,34 @@
-"""Read from an instance's registration whether its port uses TLS."""
+"""Read the protocol of an instance's main port, and whether it uses TLS. See also ``facts``."""
 
 from typing import Final
 
 from waypost.model import Instance
 
 TLS_SCHEMES: Final = frozenset(("https", "wss", "grpcs"))
+SCHEMES: Final = ("grpcs", "https", "grpc", "http")
+"""The schemes that the APIs translate, in order of precedence for a port with several names."""
+_WITH_TLS: Final = {"": "https", "http": "https", "grpc": "grpcs"}
 
 
-def declares_tls(instance: Instance) -> bool:
-    """Return True if the instance's registration says that its main port uses TLS.
+def scheme_of(instance: Instance) -> str:
+    """Return the URL scheme of the instance's main port, or "" if the registration has none.
 
-    The server hooks write ``scheme``, and Spring Cloud writes ``secure`` to Consul and Nacos. The
-    TLS port is named "secure" by Eureka and ZooKeeper, and "https" by convention in Kubernetes.
+    Kratos writes ``kind``, and Spring Cloud writes ``secure``. Kratos and Kubernetes name a port
+    after its scheme, and Eureka and ZooKeeper name the TLS port "secure".
     """
     meta, ports = instance.meta, instance.ports
     if "scheme" in meta:
-        return meta["scheme"].lower() in TLS_SCHEMES
-    return meta.get("secure") == "true" or instance.port in (
-        ports.get("secure"),
-        ports.get("https"),
-    )
+        return meta["scheme"].lower()
+    scheme, is_secure = meta.get("protocol", ""), meta.get("secure") == "true"
+    if scheme not in SCHEMES and (scheme := meta.get("kind", "")) not in SCHEMES:
+        scheme = ""
+    if ports:
+        named = next((name for name in SCHEMES if ports.get(name) == instance.port), "")
+        scheme = scheme or named
+        is_secure = is_secure or named in TLS_SCHEMES or ports.get("secure") == instance.port
+    return _WITH_TLS.get(scheme, scheme) if is_secure else scheme
+
+
+def declares_tls(instance: Instance) -> bool:
+    """Return True if the instance's registration says that its main port uses TLS."""
+    return scheme_of(instance) in TLS_SCHEMES

@@ -71,7 +71,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     """
     signals = import_module("celery.signals")
     options.setdefault("port", PLACEHOLDER_PORT)
-    registration = ServerRegistration(name, None, options, is_http=False)
+    registration = ServerRegistration(name, None, options, protocol="")
     service, lane = split_lane(registration.name)
     sends_to(app, service, registry=options.get("registry"))
     serve_in_lane(app, lane.lower())

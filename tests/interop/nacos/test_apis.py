@@ -59,7 +59,7 @@ def test_java_instances_are_shared_with_every_api(node, tmp_path: Path):
 
         native.register("shop", host="127.0.0.1", port=9, weight=7, zone="west", meta={"k": "v"})
         java.expect(8001, 9)
-        assert re.search(r"port=9, weight=7.0, .*clusterName='west'.*k=v", java.log())
+        assert re.search(r"port=9, weight=7.0, .*clusterName='DEFAULT'.*k=v", java.log())
 
 
 def by_xds(address: str, service: str) -> ClusterLoadAssignment:

@@ -115,6 +115,7 @@ def test_registries_converge_after_changes_and_crashes(pair: str, tmp_path: Path
 )
 def test_instance_keeps_its_fields_through_another_registry(kind: str, tmp_path: Path) -> None:
     fields = {"weight": 2.5, "zone": "eu-1", "version": "3.1", "tags": ["blue", "é"]}
+    fields["ports"] = {"grpc": 9000}
     with (
         getattr(real, kind)(tmp_path / "between") as between,
         Waypost(tmp_path / "first") as first,

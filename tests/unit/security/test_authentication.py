@@ -25,7 +25,7 @@ from waypost._server.pki.operator_token import operator_token
 from waypost._server.transport.operator_socket import SOCKET_FILE
 from waypost.errors import Invalid, Rejected
 
-SERVICES = "/v1/catalog/services"
+SERVICES = "/v1/catalog/service/orders"
 
 
 async def audit_log(server: LocalServer, kind: int = wire.AUDIT) -> list[dict[str, object]]:

@@ -33,7 +33,7 @@ from waypost._server.agent.tunnels import (
     has_expired_token,
 )
 from waypost._server.api.consul.blocking_queries import JITTER
-from waypost._server.api.consul.errors import UNKNOWN_ACL
+from waypost._server.api.consul.errors import DENY_HEADER, UNKNOWN_ACL
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.runtime.chunking import pause
@@ -128,7 +128,7 @@ class ConsulReads:
         key, stamp = self._key_of(request), stamp_of(self._session.changes, entry.counters)
         path = path_of(entry.subject)
         response, is_usable = await self._fetch(path, request, BACKGROUND, is_stale=True)
-        if response.status_code in _REFUSALS:
+        if _is_refusal(response):
             entry.stamp = stamp  # Another attempt would fail too.
         elif is_usable and key != entry.key:
             stored.drop(entry.key)  # The default token has been replaced.
@@ -153,7 +153,7 @@ class ConsulReads:
         is_current = session.has_current_node
         response = await self._forward(path, request, account)
         status = response.status_code
-        if status in _REFUSALS:
+        if _is_refusal(response):
             if has_expired_token(response):
                 lookups.cache.tokens.pop(key[0], None)
             elif is_current:  # A node that lags may lack a new token or grant.
@@ -231,6 +231,10 @@ class ConsulReads:
 def is_blocking_query(query: ConsulQuery) -> bool:
     """Return True if a read waits for a change."""
     return bool(query.index or query.one("hash"))
+
+
+def _is_refusal(response: BufferedResponse) -> bool:
+    return response.status_code in _REFUSALS or DENY_HEADER in response.headers
 
 
 def _allows_stale(query: ConsulQuery) -> bool:

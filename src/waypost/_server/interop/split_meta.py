@@ -1,7 +1,5 @@
 """Read and write the metadata through which the instances of other APIs take part in a split.
 
-These APIs have no field for the version, so the metadata key ``version`` sets it.
-
 Consul and Nacos have one weight per instance, so the equivalent weight replaces it in their lists.
 Some tools read an instance, change one field and register the result. The listed instance therefore
 has a note in its metadata, from which such a registration gets its own weight back.
@@ -10,18 +8,10 @@ has a note in its metadata, from which such a registration gets its own weight b
 from collections.abc import Mapping
 from typing import Final
 
-from waypost.model._limits import TEXT_CHARS_MAX
-
 NOTE_KEY: Final = "waypost-split-weight"
 """The metadata key of the note. Its value is the listed weight, followed by the own weights."""
 SPARE_KEY: Final = "waypost-split-spare"
 """The mark of a spare, which explains why Eureka lists it as ``UNKNOWN``."""
-
-
-def version_in(meta: Mapping[str, str]) -> str:
-    """Return the version in an instance's metadata, or "" if it is missing or invalid."""
-    version = meta.get("version", "")
-    return version if len(version) <= TEXT_CHARS_MAX and version.isprintable() else ""
 
 
 def listed_meta(listed: int, *own: float) -> dict[str, str]:

@@ -8,12 +8,12 @@ is never synced to a registry that is already in this list, so syncs cannot form
 import hashlib
 import re
 from collections.abc import Mapping
-from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.facts import facts_of, with_facts
 from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost.errors import Invalid
 from waypost.model import (
@@ -25,7 +25,7 @@ from waypost.model import (
     validate_service,
     written_name,
 )
-from waypost.model._limits import ID_CHARS_MAX, WEIGHT_MAX
+from waypost.model._limits import ID_CHARS_MAX
 
 UNREADABLE: Final = (Invalid, ValueError, RecursionError, msgspec.MsgspecError)
 """The exceptions that translating a malformed entry can raise."""
@@ -112,46 +112,30 @@ def digest(text: str) -> str:
 
 
 def flat_meta(instance: Instance) -> dict[str, str]:
-    """Return the metadata with weight, zone, version, tags and ports added as plain keys."""
-    fields = {
-        "weight": "" if instance.weight is None else f"{instance.weight:g}",
-        "zone": instance.zone,
-        "version": instance.version,
-        "tags": ",".join(instance.tags),
-        **{f"port.{name}": str(port) for name, port in instance.ports.items()},
-    }
-    return instance.meta | {key: text for key, text in fields.items() if text}
+    """Return the metadata with the well-known facts and the tags added as plain keys."""
+    tags = ",".join(instance.tags)
+    return instance.meta | facts_of(instance) | ({"tags": tags} if tags else {})
 
 
 def read_instance(
-    name: str, instance_id: str, host: str, port: int, pairs: Mapping[str, object]
+    name: str, instance_id: str, host: str, port: int, pairs: Mapping[str, object], **fields: Any
 ) -> Instance:
-    """Build an instance, taking its weight, zone, version and tags from the metadata ``pairs``."""
+    """Build an instance, taking the facts and tags that ``fields`` lacks from ``pairs``."""
     meta = {
         key: value if isinstance(value, str) else msgspec.json.encode(value).decode()
         for key, value in pairs.items()
     }
     service, shown = validate_service(name), written_name(name)
-    return Instance(
+    instance = Instance(
         service,
         meta.pop(ID_KEY, instance_id) if MARK in meta else instance_id,
         host,
         port,
-        read_weight(meta),
-        meta.get("zone", ""),
-        meta.get("version", ""),
-        read_tags(meta),
-        meta,
+        tags=read_tags(meta),
+        meta=meta,
         name="" if shown == service else shown,
     )
-
-
-def read_weight(meta: Mapping[str, str]) -> float | None:
-    if "weight" in meta:
-        with suppress(ValueError):
-            if 0 <= (weight := float(meta["weight"])) <= WEIGHT_MAX:
-                return weight
-    return None
+    return with_facts(replace(instance, **fields))
 
 
 def read_tags(meta: Mapping[str, str]) -> tuple[str, ...]:

@@ -60,6 +60,7 @@ from waypost.integrations._inbound.workers import (
 )
 from waypost.integrations._options import HookOptions, check_options
 from waypost.model import HEALTHS, Instance, split_lane, validate_service
+from waypost.model._limits import META_PAIRS_MAX
 
 log = logging.getLogger("waypost.integrations")
 
@@ -112,7 +113,7 @@ class ServerRegistration:
     """Manages a server's registration from one of its processes, on a background thread."""
 
     def __init__(
-        self, name: str, meter: LoadMeter | None, options: HookOptions, *, is_http: bool = True
+        self, name: str, meter: LoadMeter | None, options: HookOptions, *, protocol: str = "http"
     ) -> None:
         refuse_eventlet()
         check_options(options, HookOptions.__annotations__)
@@ -145,7 +146,7 @@ class ServerRegistration:
             raise Invalid(REASONS["circular"], field="checks")
         consumer_name.served.append(self._service)
         self._hooked = HookedService(self._service, self.host, options.get("port"))
-        self._meter, self._address, self._is_http = meter, registry, is_http
+        self._meter, self._address, self._protocol = meter, registry, protocol
         self._drain_s, self._linger_s = drain, linger
         self._has_ended: Flag | None = None
         self._pid = 0
@@ -441,7 +442,7 @@ class ServerRegistration:
         def verify() -> None:
             address = instance.host, instance.port
             # Without these options, the address is that of the server's own socket.
-            needs_probe = self._is_http and bool(self.host or "port" in self.details)
+            needs_probe = self._protocol == "http" and bool(self.host or "port" in self.details)
             why = why_unverified(address, self.name, is_http=needs_probe)
             if why and not self._stopping.is_set:
                 log.warning(
@@ -477,8 +478,13 @@ class ServerRegistration:
             "zone": os.environ.get(ZONE_VARIABLE, ""),
         }
         details |= self.details
+        meta: dict[str, str] = dict(details.get("meta") or {})
         if found.is_tls:
-            details["meta"] = {"scheme": "https", **(details.get("meta") or {})}
+            meta.setdefault("scheme", "https")
+        elif self._protocol and "kind" not in meta and len(meta) < META_PAIRS_MAX:
+            # Unlike "scheme", this key does not rule out TLS, which a hook cannot always detect.
+            meta.setdefault("protocol", self._protocol)
+        details["meta"] = meta
         return details
 
     def _leave(self, registry: Registry, found: Listening, workers: SoleWorker) -> bool:

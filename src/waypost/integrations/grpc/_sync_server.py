@@ -46,7 +46,7 @@ def serve(
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
     meter = load._meter if load else measure_servicers(server)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    registration = ServerRegistration(name, meter, {**options, "port": port}, is_http=False)
+    registration = ServerRegistration(name, meter, {**options, "port": port}, protocol="grpc")
     rejecter = load._rejecter if load else Rejecter(is_async=False)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     rejecter.name = registration.name
     server.add_generic_rpc_handlers((rejecter,))

@@ -426,3 +426,18 @@ async def test_damaged_token_file_is_no_revocation(
 
         await wait_until(lambda: "typo" in agent.agent.session.problem, "the file is read")
         await look_up(agent, own)
+
+
+@pytest.mark.virtual_time
+async def test_empty_list_without_a_token_counts_as_a_refusal(server: LocalServer) -> None:
+    await administer(server, "allow", "anyone", Grants(resolve=("*",)))
+    own = connection_string_for(server, await allow(server, "m1", agent=("m1",)))
+    async with running(own) as agent:
+        await agent.wait_for_sync()
+        assert "web" in (await agent.get("catalog/services")).json()
+        await administer(server, "revoke", "anyone")
+
+        assert (await agent.get("catalog/services")).json() == {}
+        assert not list(agent.agent._lookups.cache)
+        assert (await agent.get("status/leader")).json()
+        await agent.get(PATH, 403)

@@ -4,6 +4,7 @@ This API serves every path under ``/v1/``. Errors are sent as plain text, as in 
 """
 
 import copy
+import re
 from collections.abc import Awaitable, Iterable
 from typing import Final
 from urllib.parse import unquote
@@ -12,8 +13,14 @@ from waypost._server.api.consul.acl import login_response
 from waypost._server.api.consul.blocking_queries import (
     service_index,
 )
-from waypost._server.api.consul.call import JSON, Call, Handler, read_headers
-from waypost._server.api.consul.errors import ConsulError, MethodNotAllowed, Moved, error_response
+from waypost._server.api.consul.call import JSON, Call, Handler, encode_json, read_headers
+from waypost._server.api.consul.errors import (
+    DENY_HEADER,
+    ConsulError,
+    MethodNotAllowed,
+    Moved,
+    error_response,
+)
 from waypost._server.api.consul.health import cached_entries
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.query import ConsulQuery
@@ -26,13 +33,14 @@ from waypost._server.api.http_server.responses import ECHOED_BYTES_MAX, Buffered
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import query_token
 from waypost._server.features.container import Features
-from waypost._server.registry.auth.principals import PROTOCOL
+from waypost._server.registry.auth.principals import MISSING_TOKEN, PROTOCOL
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded, Unauthenticated, WaypostError
 
 DATACENTER: Final = "dc1"
 PREFIX: Final = "/v1/"
 _HEALTH_PREFIX: Final = PREFIX + "health/service/"
+_BLOCKS: Final = re.compile(rb"(^|&)index=[1-9]")
 _PLAIN: Final = {
     b"": False,
     b"passing": True,
@@ -106,7 +114,12 @@ class ConsulApi(HttpApi[Route[Handler]]):
     async def public_response(
         self, request: Request, error: WaypostError
     ) -> BufferedResponse | None:
-        """Let a client log in without a valid token, even if its address has reached a limit."""
+        """Let a client log in without a valid token, even if its address has reached a limit.
+
+        Also respond to Spring's health indicator, which does not send the application's token.
+        """
+        if request.method == "GET" and error.message == MISSING_TOKEN:
+            return self._anonymous_response(request)
         is_login = (request.method, request.path) == ("POST", f"{PREFIX}acl/login")
         if not is_login or not isinstance(error, Unauthenticated | Overloaded):
             return None
@@ -116,6 +129,17 @@ class ConsulApi(HttpApi[Route[Handler]]):
         except WaypostError as refusal:
             request.client.info.note_refusal(refusal)
             return self.error_response(refusal)
+
+    def _anonymous_response(self, request: Request) -> BufferedResponse | None:
+        """Respond to two requests as Consul does with a default policy of deny."""
+        if request.path == f"{PREFIX}status/leader":
+            leader = dict(self.state.servers()).get(self.reads.leader, "")
+            return BufferedResponse.of(encode_json(leader), 200, JSON)
+        # A watcher keeps its routes after an error, but would delete them after an empty list.
+        if request.path != f"{PREFIX}catalog/services" or _BLOCKS.search(request.query_string):
+            return None
+        headers = dict([*read_headers(self.reads, 1), DENY_HEADER])
+        return BufferedResponse.of(b"{}", 200, JSON, list(headers.items()))
 
     def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]

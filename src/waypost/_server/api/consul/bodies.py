@@ -15,6 +15,7 @@ import msgspec
 from msgspec import structs
 
 from waypost._protocol.durations import format_duration, parse_go_duration
+from waypost._protocol.facts import from_addresses, with_facts
 from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.health_checks import (
     FRAMING,
@@ -34,7 +35,7 @@ from waypost._server.api.consul.names import (
     with_extras,
     without_extras,
 )
-from waypost._server.interop.split_meta import NOTE_KEY, own_meta, own_weights, version_in
+from waypost._server.interop.split_meta import NOTE_KEY, own_meta, own_weights
 from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, full_name
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
@@ -616,7 +617,13 @@ class WantedService(msgspec.Struct, frozen=True):
         form, port = self.form, self.port if self.form.ports else self.form.port
         weights, locality = form.weights, form.locality or _NO_LOCALITY
         is_derived = instance_id in (self.service_id, f"{self.service_id}@{node}")
-        tagged = form.taggedaddresses
+        ports = {each.name: each.port for each in form.ports} if form.ports else {}
+        tagged: dict[str, ServiceAddress] = {}
+        if form.taggedaddresses:
+            sent = {name: (each.address, each.port) for name, each in form.taggedaddresses.items()}
+            own, url_ports = from_addresses(sent, form.meta)
+            tagged = {name: ServiceAddress(*each) for name, each in own.items()}
+            ports = url_ports | ports
         extras = Extras(
             id="" if is_derived else self.service_id,
             address=form.address if form.address == node_address else "",
@@ -624,9 +631,7 @@ class WantedService(msgspec.Struct, frozen=True):
             warning=1 if weights is None else weights.warning,
             enable_tag_override=form.enabletagoverride,
             kind=form.kind,
-            tagged={name: ServiceAddress(each.address, each.port) for name, each in tagged.items()}
-            if tagged
-            else {},
+            tagged=tagged,
             region=locality.region,
             socket_path=form.socketpath,
         )
@@ -637,14 +642,13 @@ class WantedService(msgspec.Struct, frozen=True):
             port=port or NO_PORT,
             weight=None if weights is None else float(weights.passing),
             zone=locality.zone,
-            version=version_in(form.meta) if form.meta else "",
             tags=tuple(form.tags),
             meta=with_extras(form.meta and without_extras(form.meta), extras),
-            ports={each.name: each.port for each in form.ports} if form.ports else {},
+            ports=ports,
             node=node,
         )
         try:
-            return validate_instance(instance)
+            return validate_instance(with_facts(instance))
         except Invalid as error:
             raise ConsulError(400, f"Invalid service: {error.message}") from None
 

@@ -20,6 +20,7 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
+from waypost._protocol.facts import to_consul, whole_weight
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
@@ -27,7 +28,6 @@ from waypost._protocol.offers import Offers
 from waypost._protocol.overrides import WHY_OPERATOR
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.names import (
-    Extras,
     extras_of,
     node_of,
     qualified_id,
@@ -285,7 +285,7 @@ class CatalogView:
 
     def health_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
         """Render an instance for ``health/service``, with its node and its checks."""
-        node, service = self.nodes.of(record.instance), self.service(record, weight)
+        node, service = self.nodes.of(record.instance), self.service(record, weight, is_lookup=True)
         return {"Node": node, "Service": service, "Checks": self.checks(record)}
 
     def catalog_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
@@ -304,9 +304,11 @@ class CatalogView:
         records = await self.records(service)
         return (each for record in records for each in self.own_checks(record) or [{}])
 
-    def service(self, record: Record, weight: float | None = None) -> dict[str, Any]:
+    def service(
+        self, record: Record, weight: float | None = None, *, is_lookup: bool = False
+    ) -> dict[str, Any]:
         """Render an instance for the catalog endpoints, with an equivalent weight if it has one."""
-        shown = self._service(record)
+        shown = self._service(record, is_lookup=is_lookup)
         if weight is not None:
             shown["Meta"] = {
                 **shown["Meta"],
@@ -319,7 +321,7 @@ class CatalogView:
         """Render an instance in the format of the agent endpoints."""
         return {**self._service(record), "Datacenter": self.nodes.datacenter}
 
-    def _service(self, record: Record) -> dict[str, Any]:
+    def _service(self, record: Record, *, is_lookup: bool = False) -> dict[str, Any]:
         instance = record.instance
         extras = extras_of(instance)
         address = self.service_address(record)
@@ -331,7 +333,7 @@ class CatalogView:
             "Meta": without_extras(instance.meta),
             "Port": port,
             "Address": address,
-            "Weights": _weights(instance.weight, extras),
+            "Weights": {"Passing": whole_weight(instance.weight), "Warning": extras.warning},
             "EnableTagOverride": extras.enable_tag_override,
         }
         if extras.kind:
@@ -342,7 +344,9 @@ class CatalogView:
                 {"Name": name, "Port": each, "Default": name == default}
                 for name, each in instance.ports.items()
             ]
-        if instance.zone or extras.region:
+        is_own = _is_from_consul(record)
+        zone_in_meta = instance.meta.get("zone") if is_own else ""
+        if instance.zone not in ("", zone_in_meta) or extras.region:
             shown["Locality"] = {"Region": extras.region, "Zone": instance.zone}
         if extras.socket_path:
             shown["SocketPath"] = extras.socket_path
@@ -350,6 +354,12 @@ class CatalogView:
             name: {"Address": each.address, "Port": each.port}
             for name, each in extras.tagged.items()
         }
+        if is_lookup or not is_own:
+            meta, tags, urls = to_consul(instance, tagged, is_own=is_own, has_tag=is_lookup)
+            if meta:
+                shown["Meta"], shown["Tags"] = shown["Meta"] | meta, instance.tags + tags
+            for name, (url, number) in urls.items():
+                tagged[name] = {"Address": url, "Port": number}
         if kind := family(address):
             of_service = {"Address": address, "Port": port}
             tagged = {f"lan_{kind}": of_service, f"wan_{kind}": of_service} | tagged
@@ -406,20 +416,22 @@ class CatalogView:
         return [check(state, node) for state in self._catalog.checks.of_node(node)]
 
     def own_checks(self, record: Record) -> list[dict[str, Any]]:
-        """Render an instance's checks, plus a synthetic check if it is unhealthy or suspect."""
+        """Render an instance's checks, plus a synthetic check for Waypost's own view of it."""
         instance = record.instance
         node = node_of(instance)
         shown = [check(state, node, record, self.namespace) for state in self.stored(record)]
-        doubt = self._health_check(record)
-        if doubt is not None:
-            shown.append(doubt)
-        return shown
+        # Fabio routes only to instances that have a passing service check.
+        own = self._health_check(record, shows_passing=not shown and not _is_from_consul(record))
+        if own is None:
+            return shown
+        # A tool may have written the synthetic check back.
+        return [*(each for each in shown if each["CheckID"] != own["CheckID"]), own]
 
     def stored(self, record: Record) -> tuple[CheckState, ...]:
         """Return the checks that were registered for an instance."""
         return self._catalog.checks.own((record.instance.service, record.instance.id))
 
-    def _health_check(self, record: Record) -> dict[str, Any] | None:
+    def _health_check(self, record: Record, *, shows_passing: bool) -> dict[str, Any] | None:
         instance = record.instance
         declared, why = self._catalog.declared(record)
         status = declared if declared in ("passing", "warning") else "critical"
@@ -431,10 +443,10 @@ class CatalogView:
                 if instance.weight == 0
                 else "The instance may be down."
             )
-        if status == "passing":
+        if status == "passing" and not shows_passing:
             return None
         service_id = service_id_of(instance)
-        is_drained = record.health == "draining"
+        is_drained = record.health == "draining" and status != "passing"
         if is_drained and any(
             each.check.id.startswith(MAINTENANCE) for each in self.stored(record)
         ):
@@ -562,11 +574,13 @@ def _in_catalog(shown: dict[str, Any], created: int, modified: int) -> dict[str,
     return shown
 
 
-def _weights(weight: float | None, extras: Extras) -> dict[str, int]:
-    passing = 1 if weight is None else round(weight)
-    if weight and not passing:
-        passing = 1
-    return {"Passing": passing, "Warning": extras.warning}
+def _is_from_consul(record: Record) -> bool:
+    """Return True if an instance looks like a registration through this site's Consul API.
+
+    Nomad and Terraform compare their services and checks with those that the agent and the catalog
+    list, and would try to remove every addition.
+    """
+    return bool(record.instance.node) and not record.session and not record.site
 
 
 def is_passing(entry: Mapping[str, Any]) -> bool:

@@ -59,6 +59,8 @@ _STATUSES: Final[dict[type[WaypostError], int]] = {
 Most temporary errors map to 500. If a read fails with any other status, Consul's Go client treats
 its lock as lost.
 """
+DENY_HEADER: Final = b"x-consul-default-acl-policy", b"deny"
+"""The header of a list that is empty because the request has no token."""
 
 
 class ConsulError(WaypostError):

@@ -181,7 +181,7 @@ class HttpApi(ABC, Generic[_Route]):
     ) -> BufferedResponse | None:
         """Return the response to a client that failed to authenticate, or None to send ``error``.
 
-        No grants apply here, so the response must not contain any data of the registry.
+        No grants apply here, so the response must not reveal any service, key or identity.
         """
         return None
 

@@ -12,6 +12,7 @@ from typing import Final, Self
 import msgspec
 
 from waypost._protocol.commands import OperatorValues, OverrideField
+from waypost._protocol.facts import without_additions
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
@@ -311,7 +312,7 @@ class NacosApi(HttpApi[_Route]):
             raise _unknown(given)
         enabled = given.enable if given.enabled is None else given.enabled
         weight = None if given.weight is None else host.own_weight
-        values = OperatorValues(weight, enabled, meta_of(host.metadata))
+        values = OperatorValues(weight, enabled, without_additions(meta_of(host.metadata)))
         # As in Nacos, the metadata replaces the operator's earlier pairs, but not the provider's.
         await self.features.overrides.change(*key, values, ("meta",) if given.metadata else ())
         return "ok"
@@ -320,7 +321,7 @@ class NacosApi(HttpApi[_Route]):
         """Add or remove an operator's metadata pairs, for the listed instances or for all."""
         if not given.metadata:
             raise Invalid("The metadata parameter is required.", field="metadata")
-        name, pairs = given.name(), meta_of(given.pairs())
+        name, pairs = given.name(), without_additions(meta_of(given.pairs()))
         updated: list[str] = []
         for record in await self._registrations.find_all(name, given.hosts()):
             key, host = key_of(record), host_of(name, record)

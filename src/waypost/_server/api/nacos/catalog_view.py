@@ -24,7 +24,7 @@ from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, 
 from waypost._server.api.nacos.registrations import owner_of
 from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
+from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
 from waypost._server.interop.split_meta import listed_meta
 from waypost._server.registry.auth.principals import Principal
@@ -77,7 +77,6 @@ _LIST_BYTES, _ROW_BYTES = 4_096, 500
 
 The estimates cover the Python objects but not the contents of strings.
 """
-_DUBBO_KEYS: Final = frozenset(("dubbo", "dubbo.endpoints"))
 _T = TypeVar("_T")
 push_ids: Final = map(str, itertools.count(1))
 
@@ -332,18 +331,18 @@ class HostList:
         host = host_of(self.name, record)
         if offer.role == "serving" and not host.healthy:
             host = replace(host, healthy=True)
-        if offer.is_listed and offer.weight is not None:
+        if offer.is_listed and offer.weight is not None and not is_dubbo(record.instance.meta):
             metadata = {**(host.metadata or {}), **listed_meta(int(offer.weight), host.weight)}
             host = replace(host, weight=float(offer.weight), metadata=metadata)
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
-        if not host.healthy and not _DUBBO_KEYS.isdisjoint(meta):
+        if not host.healthy and is_dubbo(meta):
             # Omit an unhealthy Dubbo host, because Dubbo 3.3 ignores the health flag and would
             # still call the host.
             return None
-        # By default, the Node.js client only requests the DEFAULT cluster. An instance that was
-        # registered through another API uses its zone as its cluster, so also add such instances to
-        # DEFAULT. Otherwise, that client would not see them.
-        clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
+        # A query can also select an instance from another API by its zone.
+        clusters = (
+            (cluster,) if NACOS_NAME_KEY in meta else (cluster, record.instance.zone or cluster)
+        )
         json = msgspec.json.encode(host)
         return _EncodedHost(clusters, host.healthy, json, candidate, offer.is_listed)
 

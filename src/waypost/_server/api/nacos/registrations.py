@@ -24,6 +24,7 @@ from waypost._server.interop.nacos.instances import (
     WHY_DISABLED,
     WHY_UNHEALTHY,
     Host,
+    cluster_of,
     health_of,
     id_of,
     instance_of,
@@ -91,7 +92,7 @@ class Registrations:
             await self._node.barrier()
         if self.find(name, host) is None:
             for record in await self._at_address(name, host):
-                return replace(host, cluster_name=record.instance.zone)
+                return replace(host, cluster_name=cluster_of(record.instance))
         return host
 
     async def _at_address(self, name: NacosName, host: Host) -> list[Record]:
@@ -108,7 +109,8 @@ class Registrations:
         return [
             record
             for record in records
-            if record.instance.id == id_of(name, replace(host, cluster_name=record.instance.zone))
+            if record.instance.id
+            == id_of(name, replace(host, cluster_name=cluster_of(record.instance)))
             and is_ephemeral(record) == host.ephemeral
         ]
 

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.schemes import scheme_of
 from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, short_name
 from waypost.model import Instance, Record
 
@@ -47,6 +48,8 @@ def group_of(record: Record, namespace: Namespace = NO_NAMESPACE) -> Group:
         "__meta_waypost_health": record.health,
         "__meta_waypost_suspect": "true" if record.suspect else "false",
     }
+    if scheme := scheme_of(instance):
+        labels["__meta_waypost_scheme"] = scheme
     if record.site:
         labels["__meta_waypost_site"] = record.site
     if instance.tags:

@@ -23,7 +23,7 @@ from waypost._protocol.baggage import BAGGAGE_HEADER
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.lane_patterns import pattern_of
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.schemes import declares_tls
+from waypost._protocol.schemes import declares_tls, scheme_of
 from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.rest.call import Call
@@ -115,5 +115,5 @@ def _url_of(instance: Instance) -> str:
     if declares_tls(instance):
         scheme = "https"
     else:
-        scheme = "h2c" if instance.meta.get("scheme", "").lower() in ("grpc", "h2c") else "http"
+        scheme = "h2c" if scheme_of(instance) in ("grpc", "h2c") else "http"
     return f"{scheme}://{join_host_port(instance.host, instance.port).replace('%', '%25')}"

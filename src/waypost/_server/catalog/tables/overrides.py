@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.commands import WHY_NOT_ENABLED, OperatorValues, Override, Register
+from waypost._protocol.facts import weight_in
 from waypost._protocol.overrides import maintenance_why
 from waypost._server.catalog.overlay import overlay
 from waypost.model import InstanceKey
@@ -63,7 +64,9 @@ class OverrideTable:
 def overridden(provided: Register, values: OperatorValues) -> Register:
     """Return a registration with an operator's values in place of the provider's."""
     instance, health, why = provided.instance, provided.health, provided.why
-    weight = instance.weight if values.weight is None else values.weight
+    # The metadata is the only place where an operator can set a weight through the Eureka API.
+    weights = values.weight, weight_in(values.meta), instance.weight
+    weight = next((each for each in weights if each is not None), None)
     if values.enabled is False:
         health, why = "draining", maintenance_why(values.why)
     elif values.enabled and (health, why) == ("draining", WHY_NOT_ENABLED):

@@ -32,8 +32,10 @@ from typing import Any, Final, Literal, get_args
 
 import msgspec
 
+from waypost._protocol.facts import facts_of, missing_facts, with_facts
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.overrides import maintenance_why
+from waypost._protocol.schemes import declares_tls
 from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
 from waypost._server.interop.split_meta import SPARE_KEY
 from waypost.errors import Invalid, none_of
@@ -432,11 +434,10 @@ def instance_of(info: InstanceInfo) -> Instance:
         info.ip_addr,
         port,
         zone=zone,
-        version=info.metadata.get("version", ""),
         meta=_meta_in(info),
         ports=ports,
     )
-    validate_instance(instance)
+    validate_instance(instance := with_facts(instance))
     return instance
 
 
@@ -516,6 +517,8 @@ def info_of_record(
     if _HOST not in instance.meta:
         return _info_of_foreign_record(record, status, override, duration_s)
     meta = instance.meta
+    if instance.weight is not None:  # An operator may have changed this fact.
+        meta = meta | missing_facts(instance, {"weight": facts_of(instance)["weight"]})
     port, secure_port = _ports_out(instance)
     return InstanceInfo(
         app=app_of(instance.service),
@@ -584,20 +587,15 @@ def _info_of_foreign_record(
     app = app_of(instance.service)
     # Clients split a VIP address at commas, and each part could name another service.
     address = app.lower().replace(",", "%2c")
-    secure = instance.ports.get(SECURE) or instance.ports.get("https")
+    has_tls = declares_tls(instance)
+    scheme = "https" if has_tls else "http"
+    secure = instance.port if has_tls else instance.ports.get(SECURE) or instance.ports.get("https")
     metadata = {key: value for key, value in instance.meta.items() if not key.startswith(PREFIX)}
-    for name, number in instance.ports.items():
-        metadata.setdefault(f"port.{name}", str(number))
+    metadata |= missing_facts(instance, facts_of(instance))
     if instance.tags:
         metadata.setdefault("tags", ",".join(instance.tags))
-    if instance.zone:
-        metadata.setdefault("zone", instance.zone)
-    if instance.version:
-        metadata.setdefault("version", instance.version)
     if instance.node:
         metadata.setdefault("node", instance.node)
-    if instance.weight is not None:
-        metadata.setdefault("weight", f"{instance.weight:g}")
     return InstanceInfo(
         app=app,
         instance_id=instance_id_of(instance.id),
@@ -605,13 +603,13 @@ def _info_of_foreign_record(
         ip_addr=instance.host,
         status=status,
         overridden=override,
-        port=Port(instance.port, True),
+        port=Port(instance.port, not has_tls),
         secure_port=SECURE_PORT if secure is None else Port(secure, True),
         renewal_s=max(1, duration_s // 3) if duration_s else RENEWAL_S,
         duration_s=duration_s or DURATION_S,
         metadata=metadata,
         texts={
-            "homePageUrl": f"http://{join_host_port(instance.host, instance.port)}/",
+            "homePageUrl": f"{scheme}://{join_host_port(instance.host, instance.port)}/",
             "vipAddress": address,
             "secureVipAddress": address,
         },

@@ -1,7 +1,7 @@
 """Convert between Waypost instances and Nacos instances, which Nacos also calls hosts.
 
-A Nacos cluster maps to a zone, and the cluster ``DEFAULT`` maps to no zone. A disabled host is
-draining, and an unhealthy host is critical.
+A cluster other than ``DEFAULT`` becomes the zone. A disabled host is draining, and an unhealthy
+host is critical.
 """
 
 import re
@@ -10,19 +10,24 @@ from hashlib import sha256
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol.commands import WHY_NOT_ENABLED
+from waypost._protocol.facts import additions, facts_of, with_facts
+from waypost._protocol.schemes import SCHEMES, scheme_of
 from waypost._server.interop.nacos.names import (
     BRACKETS_KEY,
     NAME_KEYS,
+    NO_CLUSTER_KEY,
     NO_PORT_KEY,
     OWN_ID_KEY,
     PUBLIC,
     NacosName,
 )
-from waypost._server.interop.split_meta import own_meta, own_weights, version_in
+from waypost._server.interop.split_meta import own_meta, own_weights
 from waypost.model import (
     AS_OF_KEY,
+    NACOS_NAME_KEY,
     NO_PORT,
     NOTES_KEY,
     SITE_KEY,
@@ -139,10 +144,38 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
     if service == name.plain:
         service = name.name if name.namespace == PUBLIC else f"{name.namespace}/{name.name}"
     zone = "" if host.cluster_name == DEFAULT_CLUSTER else host.cluster_name or ""
-    version = version_in(meta)
-    return validate_instance(
-        Instance(service, id_of(name, host), host.bare_ip, port, weight, zone, version, (), meta)
+    instance = with_facts(
+        Instance(service, id_of(name, host), host.bare_ip, port, weight, zone, "", (), meta)
     )
+    if instance.zone != zone:
+        instance = replace(instance, meta=instance.meta | {NO_CLUSTER_KEY: "true"})
+    return validate_instance(replace(instance, weight=weight) if is_dubbo(meta) else instance)
+
+
+def is_dubbo(meta: Mapping[str, object]) -> bool:
+    """Return True for Dubbo's metadata, whose keys are settings and whose usual weight is 100."""
+    return "dubbo" in meta or "dubbo.endpoints" in meta
+
+
+def cluster_of(instance: Instance) -> str:
+    """Return the cluster that a Nacos client has registered, or else ``DEFAULT``.
+
+    Other zones are not shown as clusters, because several clients use only ``DEFAULT``.
+    """
+    has_cluster = NACOS_NAME_KEY in instance.meta and NO_CLUSTER_KEY not in instance.meta
+    return instance.zone if has_cluster and instance.zone else DEFAULT_CLUSTER
+
+
+def _metadata_of(instance: Instance, cluster: str) -> dict[str, str | None]:
+    meta = instance.meta
+    if not is_dubbo(meta):
+        facts = facts_of(instance)
+        if instance.zone == cluster:
+            del facts["zone"]
+        if (scheme := scheme_of(instance)) in SCHEMES:
+            facts["kind"] = scheme
+        meta = meta | additions(instance, facts, is_own=NACOS_NAME_KEY in meta)
+    return {k: v for k, v in meta.items() if k not in NAME_KEYS and k != NOTES_KEY}
 
 
 def health_of(host: Host) -> tuple[Health, str]:
@@ -163,7 +196,7 @@ def is_ephemeral(record: Record) -> bool:
 def host_of(name: NacosName, record: Record) -> ListedHost:
     """Convert a Waypost record to a Nacos instance, regardless of which API registered it."""
     instance = record.instance
-    cluster = instance.zone or DEFAULT_CLUSTER
+    cluster = cluster_of(instance)
     beat_ms, suspect_ms, delete_ms = timeouts_ms(instance.meta)
     ip = f"[{instance.host}]" if BRACKETS_KEY in instance.meta else instance.host
     port = 0 if NO_PORT_KEY in instance.meta else instance.port
@@ -176,7 +209,7 @@ def host_of(name: NacosName, record: Record) -> ListedHost:
         enabled=record.health != "draining",
         ephemeral=is_ephemeral(record),
         cluster_name=cluster,
-        metadata={k: v for k, v in instance.meta.items() if k not in NAME_KEYS and k != NOTES_KEY},
+        metadata=_metadata_of(instance, cluster),
         instance_id=instance.meta.get(OWN_ID_KEY) or f"{ip}#{port}#{cluster}#{name.grouped}",
         service_name=name.grouped,
         instance_heart_beat_interval=beat_ms,

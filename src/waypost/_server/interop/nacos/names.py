@@ -41,6 +41,8 @@ Spring Cloud Alibaba inserts the address into URLs unchanged, so lists must rest
 """
 NO_PORT_KEY: Final = "nacos.no-port"
 """The metadata key that marks an instance with port 0, such as a Dubbo consumer."""
+NO_CLUSTER_KEY: Final = "nacos.no-cluster"
+"""The metadata key that marks an instance whose zone comes from its metadata, not its cluster."""
 NAME_KEYS: Final = frozenset(
     (
         NAMESPACE_KEY,
@@ -50,6 +52,7 @@ NAME_KEYS: Final = frozenset(
         OWN_ID_KEY,
         BRACKETS_KEY,
         NO_PORT_KEY,
+        NO_CLUSTER_KEY,
     )
 )
 

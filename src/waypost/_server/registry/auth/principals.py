@@ -63,7 +63,7 @@ _PERMISSION_CACHE_MAX: Final = 1_024
 Most clients write to only a few services. The limit bounds memory use for clients that write to
 many services.
 """
-_NO_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
+MISSING_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
 UNKNOWN_TOKEN: Final = (
     "The token is unknown. It was revoked or replaced, or it belongs to another registry. If it "
     "came from a JWT, log in again, which needs a rule in 'waypost list trust-rules'. "
@@ -163,7 +163,7 @@ class Principal:
         if identity is None:
             if owner := table.by_expired_hash.get(self.sha256):
                 raise IdentityExpired(owner)
-            raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else _NO_TOKEN)
+            raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else MISSING_TOKEN)
         self.identity, self.is_limited = identity, self._writes.catalog.mode != "open"
         self._acts_for = None
         self._allowed.clear()

@@ -21,6 +21,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.facts import from_addresses, ports_in, to_consul, whole_weight
 from waypost._server.interop.split_meta import own_meta, own_weights
 from waypost._server.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
 from waypost._server.sync.http_backend import HttpBackend, paced, refusal
@@ -69,6 +70,16 @@ class _Locality(msgspec.Struct, frozen=True, rename="pascal", gc=False):
     zone: str = ""
 
 
+class _Address(msgspec.Struct, frozen=True, rename="pascal", gc=False):
+    address: str = ""
+    port: int = 0
+
+
+class _Port(msgspec.Struct, frozen=True, rename="pascal", gc=False):
+    name: str
+    port: int
+
+
 class _Node(msgspec.Struct, frozen=True, rename="pascal", gc=False):
     node: str
     address: str = ""
@@ -85,6 +96,8 @@ class _Service(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True,
     weights: _Weights | None = None
     locality: _Locality | None = None
     kind: str = ""
+    tagged_addresses: dict[str, _Address] | None = None
+    ports: tuple[_Port, ...] | None = None
 
 
 class _Check(msgspec.Struct, frozen=True, rename="pascal", gc=False):
@@ -290,22 +303,21 @@ def _entry_of(row: _Row) -> BackendEntry:
     passing = (own_weights(passing, meta) or [passing])[0]
     meta = own_meta(meta)
     is_copy = node.node == NODE and MARK in meta
+    tagged = {name: (at.address, at.port) for name, at in (service.tagged_addresses or {}).items()}
+    # A copy has its ports in the metadata, because Consul has had the field only since 1.22.
+    ports = ports_in(meta, "port_") if is_copy else from_addresses(tagged, meta)[1]
+    locality = service.locality or node.locality
     instance = read_instance(
         service.service,
         service.id.rpartition("~")[2] if is_copy else f"{service.id}@{node.node}",
         service.address or node.address,
         service.port or NO_PORT,
         meta,
+        weight=float(passing),
+        zone=locality.zone if locality else "",
+        tags=service.tags or (),
+        ports=ports | {each.name: each.port for each in service.ports or ()},
     )
-    weight, locality = instance.weight, service.locality or node.locality
-    # Consul reports a weight of 1 if none was set, so only a higher weight overrides the weight in
-    # the metadata.
-    if passing != _whole(weight) and passing > 1:
-        weight = float(passing)
-    elif weight is None:
-        weight = 1.0
-    zone = (locality.zone if locality else "") or instance.zone
-    instance = replace(instance, weight=weight, zone=zone, tags=service.tags or ())
     key = f"{node.node}\n{service.id}"
     return BackendEntry(key, instance, _health_of(row.checks or ()), service.service)
 
@@ -317,10 +329,6 @@ def _health_of(checks: tuple[_Check, ...]) -> Health:
     if any(check.id.startswith(_MAINTENANCE) or check.notes == "draining" for check in failing):
         return "draining"
     return "warning" if all(check.status == "warning" for check in failing) else "critical"
-
-
-def _whole(weight: float | None) -> int:
-    return max(1, round(weight or 1))
 
 
 def _id_of(copy: BackendEntry) -> str:
@@ -335,16 +343,17 @@ def _id_of(copy: BackendEntry) -> str:
 
 def _service_of(copy: BackendEntry) -> _Service:
     instance = copy.instance
-    weight = _whole(instance.weight)
-    rest = replace(instance, tags=(), weight=None if weight == instance.weight else instance.weight)
+    meta = flat_meta(replace(instance, tags=()))
+    added, tags, urls = to_consul(replace(instance, meta=meta), {}, is_own=False, has_tag=True)
     return _Service(
         _id_of(copy),
         copy.written_service,
         instance.host,
         instance.port,
-        instance.tags,
-        {_NOT_IN_KEY.sub("_", key): value for key, value in sorted(flat_meta(rest).items())},
-        _Weights(weight),
+        instance.tags + tags,
+        {_NOT_IN_KEY.sub("_", key): value for key, value in sorted((meta | added).items())},
+        _Weights(whole_weight(instance.weight) or 1),
+        tagged_addresses={name: _Address(*each) for name, each in urls.items()} or None,
     )
 
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from waypost._server.interop.eureka import bodies
 from waypost._server.interop.eureka.names import app_of
-from waypost._server.sync.entries import BackendEntry, flat_meta, read_tags, read_weight
+from waypost._server.sync.entries import BackendEntry, flat_meta, read_tags
 from waypost._server.sync.http_backend import HttpBackend, paced
 from waypost.errors import Invalid
 from waypost.model import Record
@@ -104,7 +104,7 @@ def _path_of(entry: BackendEntry) -> str:
 def _entry_of(fields: bodies.Fields) -> BackendEntry:
     info = replace(bodies.read_info(fields), dirty_ms=0, duration_s=bodies.DURATION_S)
     instance = bodies.instance_of(info)
-    instance = replace(instance, weight=read_weight(instance.meta), tags=read_tags(instance.meta))
+    instance = replace(instance, tags=read_tags(instance.meta))
     health = bodies.health_of(info.status)[0]
     return BackendEntry(info.instance_id, instance, health, is_spare=bodies.is_spare(fields))
 

@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.host_port import join_host_port
-from waypost._server.interop.nacos.instances import Host, health_of, host_of, instance_of
+from waypost._server.interop.nacos.instances import Host, health_of, host_of, instance_of, is_dubbo
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, NacosName, name_of, read_name
 from waypost._server.sync.backend import for_each
 from waypost._server.sync.entries import (
@@ -300,8 +300,7 @@ class NacosBackend(HttpBackend):
         # disabled instances from the sync, and may still return unhealthy instances to consumers.
         # Do not write unhealthy Dubbo instances either, because Dubbo clients ignore the health
         # flag.
-        is_dubbo = not copy.instance.meta.keys().isdisjoint(("dubbo", "dubbo.endpoints"))
-        if copy.health == "draining" or (is_dubbo and not copy.is_pickable):
+        if copy.health == "draining" or (is_dubbo(copy.instance.meta) and not copy.is_pickable):
             return None
         name, host = self._translate(copy)
         return _entry_of(name, host, is_plain=self._owners.get(name.plain, name) == name)
@@ -403,6 +402,5 @@ def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
     if MARK in meta:
         instance = replace(instance, id=meta.pop(ID_KEY, instance.id))
         meta = {key: value for key, value in meta.items() if key not in _TIMEOUTS}
-    zone, version = instance.zone or meta.get("zone", ""), meta.get("version", "")
-    instance = replace(instance, meta=meta, zone=zone, version=version, tags=read_tags(meta))
+    instance = replace(instance, meta=meta, tags=read_tags(meta))
     return BackendEntry(address_of(instance), instance, health_of(host)[0])

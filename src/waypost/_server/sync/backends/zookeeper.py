@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._client.host_names import lookup_allowance_s
+from waypost._protocol.schemes import declares_tls
 from waypost._server.interop.nacos.names import NAME_KEYS, name_of, read_name
 from waypost._server.sync.backend import NOT_A_COPY, TIMEOUT_S, SingleWrites, for_each
 from waypost._server.sync.entries import (
@@ -264,7 +265,7 @@ def _from_curator(path: str, data: bytes) -> BackendEntry:
     port = found.port or found.ssl_port or NO_PORT
     instance = read_instance(name, instance_id, found.address, port, meta)
     if found.ssl_port:
-        instance = replace(instance, ports={"secure": found.ssl_port})
+        instance = replace(instance, ports=instance.ports | {"secure": found.ssl_port})
     return BackendEntry(path, instance, "passing" if is_up else "draining", name)
 
 
@@ -276,7 +277,7 @@ def _to_curator(copy: BackendEntry, *, is_for_spring: bool) -> bytes:
         **names,
         "address": instance.host,
         "port": instance.port,
-        "sslPort": instance.port if instance.ports.get("secure") == instance.port else None,
+        "sslPort": instance.port if declares_tls(instance) else None,
         "registrationTimeUTC": 0,
         "serviceType": "PERMANENT",
         "uriSpec": {"parts": _URI_PARTS},

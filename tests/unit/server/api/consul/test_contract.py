@@ -186,7 +186,8 @@ async def test_health_service_has_the_fields_of_consul(server: LocalServer) -> N
 
     assert without(entry["Node"], "ID") == node_of(server)
     uuid.UUID(entry["Node"]["ID"])
-    assert without(entry["Service"], *INDEXES) == WEB_IN_CATALOG
+    meta = {"zone": "x", "weight": "3", "waypost-added": "weight"}
+    assert without(entry["Service"], *INDEXES) == WEB_IN_CATALOG | {"Meta": meta}
     serf, check = entry["Checks"]
     assert serf == serf_of(server.registry.unfiltered.name)
     assert without(check, *INDEXES) == without(web_check(server), *INDEXES)
@@ -459,7 +460,7 @@ async def test_instances_of_other_apis_are_shown_as_services(server: LocalServer
     assert first["Node"]["Node"] == first["Node"]["Address"] == "10.0.0.1"
     assert first["Service"]["Address"] == "10.0.0.1"
     assert first["Service"]["Meta"] == {"k": "v"}
-    assert [each["CheckID"] for each in first["Checks"]] == ["serfHealth"]
+    assert [each["CheckID"] for each in first["Checks"]] == ["serfHealth", "waypost:o-1"]
     assert "TaggedAddresses" not in second["Service"], "a host name gets no tagged addresses"
     assert [each["Status"] for each in second["Checks"]] == ["passing", "warning"]
     (third,) = await read(server, "/v1/health/service/orders.service.team-a.ns")

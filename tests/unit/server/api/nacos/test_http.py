@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.waiting import wait_until
 from tests.unit.server.api.nacos.harness import NacosHarness
+from waypost._protocol.facts import without_additions
 from waypost._server.runtime.chunking import CHUNK_BYTES
 
 WEB = {"serviceName": "web", "ip": "127.0.0.1", "port": 80}
@@ -21,7 +22,7 @@ async def test_list_echoes_the_requested_clusters(nacos: NacosHarness):
     listed = await nacos.http("GET /v1/ns/instance/list", serviceName="G@@web", clusters="b,a")
 
     assert (listed["name"], listed["clusters"]) == ("G@@web", "b,a")
-    assert [(each["weight"], each["metadata"]) for each in listed["hosts"]] == [(2.5, {"n": "1"})]
+    assert [(each["weight"], each["metadata"]["n"]) for each in listed["hosts"]] == [(2.5, "1")]
     assert (await nacos.http("GET /v1/ns/service/list", groupName="G"))["doms"] == ["web"]
 
 
@@ -77,7 +78,7 @@ async def test_http_update_keeps_the_session_of_a_grpc_instance(nacos: NacosHarn
     await nacos.http("PUT /v1/ns/instance", **WEB, enabled=True, weight=5)
 
     host = await nacos.http("GET /v1/ns/instance", **WEB)
-    assert (host["enabled"], host["weight"], host["metadata"]) == (True, 5, {"k": "v"})
+    assert (host["enabled"], host["weight"], host["metadata"]["k"]) == (True, 5, "v")
     assert nacos.records("web")[0].session == before.session
 
 
@@ -91,7 +92,7 @@ async def test_operator_values_outlive_a_restart_until_removed(nacos: NacosHarne
 
     host = await nacos.http("GET /v1/ns/instance", **WEB)
     assert (host["enabled"], host["weight"]) == (True, 5)
-    assert host["metadata"] == {"protocol": "dubbo", "a": "b"}
+    assert without_additions(host["metadata"]) == {"protocol": "dubbo", "a": "b"}
     path = f"/api/v1/services/web/instances/{nacos.records('web')[0].instance.id}/override"
     shown = (await nacos.server.request(path)).json()
     assert shown == {"weight": 5, "enabled": True, "meta": {"a": "b"}, "why": ""}
@@ -238,7 +239,8 @@ async def test_extreme_values_that_nacos_accepts_are_accepted(nacos: NacosHarnes
     await peer.register("web", 80, ip="[2001:db8::7]", weight=1e7, instanceId="mine")
     (host,) = (await nacos.http("GET /v1/ns/instance/list", **WEB))["hosts"]
     assert (host["ip"], host["weight"], host["instanceId"]) == ("[2001:db8::7]", 65_535, "mine")
-    assert (host["metadata"], nacos.records("web")[0].instance.host) == ({}, "2001:db8::7")
+    assert without_additions(host["metadata"]) == {}
+    assert nacos.records("web")[0].instance.host == "2001:db8::7"
 
     a_year = "preserved.heart.beat.timeout=31536000000"
     await nacos.http("POST /v1/ns/instance", **WEB | {"serviceName": "db"}, metadata=a_year)

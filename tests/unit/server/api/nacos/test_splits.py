@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.unit.server.api.nacos.harness import NacosHarness
+from waypost._protocol.facts import without_additions
 
 LIST = "GET /v1/ns/instance/list"
 OWN = {1: 7, 2: 0.5, 3: 1.5, 4: 5}
@@ -59,4 +60,4 @@ async def test_copying_a_listed_host_keeps_its_own_weight(nacos: NacosHarness, m
     await nacos.server.features.routing.clear("web")
     info = await nacos.http(LIST, serviceName="web")
     assert weights(info) == OWN | {2: 9}
-    assert all(list(host["metadata"]) == ["version"] for host in info["hosts"])
+    assert all(list(without_additions(host["metadata"])) == ["version"] for host in info["hosts"])

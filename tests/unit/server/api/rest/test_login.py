@@ -56,7 +56,7 @@ async def test_cookie_is_valid_only_for_console_requests(server: LocalServer) ->
 
     for path in (
         *("/api/v1/snapshot", "/api/v1/watch", "/metrics", "/prometheus/sd", "/eureka/apps"),
-        *("/v1/catalog/services", "/nacos/v1/ns/service/list", "/v0/servers"),
+        *("/v1/catalog/nodes", "/nacos/v1/ns/service/list", "/v0/servers"),
     ):
         assert (await server.client.get(path, headers=session)).status_code in (401, 403), path
     for path in (f"{INSTANCE_PATH}/renew", f"{INSTANCE_PATH}/health", "/api/v1/batch"):
@@ -146,7 +146,7 @@ async def test_login_needs_https_and_is_logged(server: LocalServer) -> None:
 
 async def test_browser_gets_a_page_instead_of_a_problem_document(server: LocalServer) -> None:
     browser = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
-    page = await server.request("/v1/catalog/services", 401, headers=browser)
+    page = await server.request("/v1/catalog/nodes", 401, headers=browser)
     assert '<a href="../../">' in page.text
     page = await server.request("/metrics", 403, headers=browser | REMOTE)
     assert page.headers["content-type"].startswith("text/html")

@@ -13,7 +13,7 @@ from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
 from waypost.model import Instance
 
-PATHS = ["/api/v1/services", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"]
+PATHS = ["/api/v1/services", "/v1/catalog/service/orders", "/eureka/apps", "/metrics", "/v1/kv/a"]
 
 
 def basic(token: str) -> dict[str, str]:

@@ -1,0 +1,190 @@
+"""Translate the well-known facts of an instance to and from the places where frameworks keep them.
+
+The facts are the version, the zone, TLS, the protocol, the weight and the named ports. The table is
+in docs/reference/apis/index.md. A field of an API takes precedence over the metadata.
+
+Some tools read an instance, change one field and register the result. A list therefore names its
+additions under ``ADDED_KEY``, and a registration drops them, so that no outdated copy is stored.
+"""
+
+import re
+from collections.abc import Mapping
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.schemes import SCHEMES, TLS_SCHEMES, scheme_of
+from waypost.model import Instance
+from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX, WEIGHT_MAX
+
+ADDED_KEY: Final = "waypost-added"
+"""The metadata key that lists the added keys and Consul fields, separated by commas."""
+PORT_PREFIX: Final = "port."
+_TAGS, _URLS = "Tags", "TaggedAddresses"
+_VERSION_TAGS: Final = ("version=", "version:")
+"""The prefixes of Kratos, and of Hertz and Kitex."""
+_PORT: Final = re.compile(r"[1-9][0-9]{,4}")
+
+Addresses = Mapping[str, tuple[str, int]]
+"""Consul's tagged addresses. Kratos stores the URL and the port of each server under its scheme."""
+
+
+# From an instance to metadata
+
+
+def facts_of(instance: Instance, *, has_ports: bool = True) -> dict[str, str]:
+    """Return the facts of an instance as metadata."""
+    facts: dict[str, str] = {}
+    if instance.version:
+        facts["version"] = instance.version
+    if instance.zone:
+        facts["zone"] = instance.zone
+    if instance.weight is not None:
+        facts["weight"] = f"{instance.weight:g}"
+    if scheme_of(instance) in TLS_SCHEMES:
+        facts["secure"] = "true"
+    if has_ports:
+        for name, port in instance.ports.items():
+            facts[PORT_PREFIX + name] = str(port)
+    return facts
+
+
+def missing_facts(instance: Instance, facts: dict[str, str]) -> dict[str, str]:
+    """Return the facts that the metadata lacks, and the weight if the metadata has another one."""
+    missing = {key: text for key, text in facts.items() if key not in instance.meta}
+    if "weight" in facts and weight_in(instance.meta) not in (None, instance.weight):
+        missing["weight"] = facts["weight"]
+    return missing
+
+
+def additions(instance: Instance, facts: dict[str, str], *, is_own: bool) -> dict[str, str]:
+    """Return the metadata to add in Consul or Nacos, which also have a field for the weight.
+
+    ``is_own`` means that the same API registered the instance, so a weight of 1 is its default.
+    """
+    added = missing_facts(instance, facts)
+    if "weight" in added:
+        added["weight"] = str(whole_weight(instance.weight))  # Spring and Kratos parse an integer.
+        if is_own and instance.weight == 1 and "weight" not in instance.meta:
+            del added["weight"]
+    if added:
+        added[ADDED_KEY] = ",".join(added)
+    return added
+
+
+def whole_weight(weight: float | None) -> int:
+    """Round a weight to an integer, which is 0 only for a weight of 0."""
+    return 0 if weight == 0 else max(1, round(weight or 1))
+
+
+def to_consul(
+    instance: Instance, tagged: Mapping[str, object], *, is_own: bool, has_tag: bool
+) -> tuple[dict[str, str], tuple[str, ...], Addresses]:
+    """Return the metadata, the tags and the tagged addresses to add to a Consul service."""
+    meta = additions(instance, facts_of(instance, has_ports=False), is_own=is_own)
+    needs_tag = has_tag and instance.version and _version_tag(instance.tags) is None
+    tags = (f"version={instance.version}",) if needs_tag else ()
+    urls = _urls_of(instance) if tagged.keys().isdisjoint(SCHEMES) else {}
+    if tags or urls:
+        names = meta.get(ADDED_KEY), _TAGS if tags else "", _URLS if urls else ""
+        meta[ADDED_KEY] = ",".join(filter(None, names))
+    return meta, tags, urls
+
+
+def _urls_of(instance: Instance) -> Addresses:
+    ports = {name: port for name, port in instance.ports.items() if name in SCHEMES}
+    if (scheme := scheme_of(instance) or "http") in SCHEMES:
+        ports.setdefault(scheme, instance.port)
+    if ports == {"http": instance.port}:  # Kratos assumes this without tagged addresses.
+        return {}
+    return {
+        name: (f"{name}://{join_host_port(instance.host, port)}", port)
+        for name, port in ports.items()
+    }
+
+
+# From metadata to an instance
+
+
+def with_facts(instance: Instance) -> Instance:
+    """Fill the unset fields of an instance from its metadata and tags, ignoring invalid values."""
+    listed, tags = instance.meta, instance.tags
+    if not listed and not tags:
+        return instance
+    meta, weight = without_additions(listed), instance.weight
+    stated = weight_in(listed if weight is None else meta)
+    # Clients send a weight of 1 if none is set, and Consul's field has no fractions.
+    if stated is not None and weight in (None, 1, whole_weight(stated)):
+        weight = stated
+    version = instance.version or _text(listed.get("version") or _version_tag(tags))
+    if _TAGS in _added_to(listed):
+        tags = tuple(tag for tag in tags if not tag.startswith(_VERSION_TAGS))
+    zone = instance.zone or _text(listed.get("zone"))
+    ports = instance.ports
+    if more := ports_in(listed):
+        ports = dict(islice((ports | more | ports).items(), max(PORTS_MAX, len(ports))))
+    return replace(
+        instance, weight=weight, zone=zone, version=version, tags=tags, meta=meta, ports=ports
+    )
+
+
+def without_additions(meta: dict[str, str]) -> dict[str, str]:
+    """Return metadata without the keys that a list has added."""
+    if ADDED_KEY not in meta:
+        return meta
+    added = {ADDED_KEY, *_added_to(meta)} - {_TAGS, _URLS}
+    # A client can name any key, but must not remove those that an API or a sync relies on.
+    known = ("version", "zone", "weight", "secure", "kind", PORT_PREFIX, ADDED_KEY)
+    return {key: text for key, text in meta.items() if not (key in added and key.startswith(known))}
+
+
+def weight_in(meta: Mapping[str, str]) -> float | None:
+    """Return the weight in the metadata, or None if it is missing or invalid."""
+    if "weight" not in meta:
+        return None
+    try:
+        weight = float(meta["weight"])
+    except ValueError:
+        return None
+    return weight if 0 <= weight <= WEIGHT_MAX else None
+
+
+def ports_in(meta: Mapping[str, str], prefix: str = PORT_PREFIX) -> dict[str, int]:
+    """Return the valid named ports in the metadata."""
+    return {
+        name: int(text)
+        for key, text in meta.items()
+        if key.startswith(prefix)
+        and (name := _text(key.removeprefix(prefix)))
+        and _PORT.fullmatch(text)
+        and int(text) <= 65_535
+    }
+
+
+def from_addresses(tagged: Addresses, meta: Mapping[str, str]) -> tuple[Addresses, dict[str, int]]:
+    """Return the tagged addresses that no list has added, and the named ports among them."""
+    if _URLS in _added_to(meta):
+        return {name: each for name, each in tagged.items() if name not in SCHEMES}, {}
+    return tagged, {
+        name: port
+        for name, (url, port) in tagged.items()
+        if name in SCHEMES and url.startswith(f"{name}://") and 1 <= port <= 65_535
+    }
+
+
+def _added_to(meta: Mapping[str, str]) -> list[str]:
+    # The limit bounds the work for a value that has not been validated.
+    return meta.get(ADDED_KEY, "").split(",", 2 * PORTS_MAX)
+
+
+def _version_tag(tags: tuple[str, ...]) -> str | None:
+    for tag in tags:
+        if tag.startswith(_VERSION_TAGS):
+            return tag[len("version=") :]
+    return None
+
+
+def _text(text: str | None) -> str:
+    return text if text and len(text) <= TEXT_CHARS_MAX and text.isprintable() else ""
