@@ -208,7 +208,7 @@ class ServiceRegistry:
             url: The base URL of the provider, such as "http://10.0.0.5:9001/api".
             weight: The share of traffic relative to other instances, from 0 to 65535, for the
                 "weighted" policy. A weight of 0 drains the instance under every policy. None counts
-                as the average weight.
+                as 1.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
             lane: The lane to register in, so that the instance gets only the calls that are marked
@@ -385,7 +385,7 @@ class ServiceProvider:
                 closes.
             weight: The share of traffic relative to other instances, from 0 to 65535, for the
                 "weighted" policy. A weight of 0 drains the instance under every policy. None counts
-                as the average weight.
+                as 1.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
             lane: The lane to register in, so that the instance gets only the calls that are marked

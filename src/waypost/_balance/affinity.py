@@ -23,7 +23,6 @@ from heapq import heappop, heappush
 from math import log
 from typing import Final
 
-from waypost._balance._averages import fmean
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._protocol.generated_ids import lasting_name
 
@@ -128,9 +127,7 @@ class Affinity:
 
     def replace(self, endpoints: Sequence[TrackedEndpoint]) -> None:
         """Set the healthy instances, including those that are ejected or in other zones."""
-        known = [weight for each in endpoints if (weight := each.instance.weight)]
-        usual = fmean(known) if known else 1.0
-        weights = {each: each.instance.weight or usual for each in endpoints}
+        weights = {each: each.instance.weight or 1.0 for each in endpoints}
         names = {each: lasting_name(each.instance) for each in endpoints}
         capacities: dict[str, float] = {}
         for each, name in names.items():

@@ -13,8 +13,8 @@ To achieve this, the j-th pick of an instance must fall within the window ``[flo
 exists, and this rule finds it (P-fairness on one processor). Picking the heaviest instance first,
 or picking before a window opens, would cluster the picks of a heavy instance.
 
-Instances with weight 0 are drained and never reach the policy. A missing weight counts as the mean
-of the other weights. A new schedule starts at a random step, or else frequent changes would starve
+Instances with weight 0 are drained and never reach the policy. A missing weight counts as 1.
+A new schedule starts at a random step, or else frequent changes would starve
 the instances at its end.
 
 Sources: Baruah, Cohen, Plaxton and Varvel, Proportionate Progress (Algorithmica 15, 1996). The
@@ -130,22 +130,9 @@ def lay_out(shares: Sequence[int]) -> list[int]:
 
 
 def _whole(weights: Sequence[float | None]) -> list[int]:
-    """Convert the weights to the smallest integers that have the same ratios.
-
-    A weight of None is replaced by the mean of the other weights.
-    """
-
-    ratios = [None if weight is None else weight.as_integer_ratio() for weight in weights]
-    known = [ratio for ratio in ratios if ratio is not None]
-    if not known:
-        return [1] * len(weights)
-    denominator = lcm(*(below for _, below in known))
-    # Compute the sum instead of the mean, which avoids a division. To compensate, the known weights
-    # are multiplied by len(known) below.
-    mean = sum(above * (denominator // below) for above, below in known)
-    whole = [
-        mean if ratio is None else ratio[0] * (denominator // ratio[1]) * len(known)
-        for ratio in ratios
-    ]
+    """Convert the weights to the smallest integers that have the same ratios."""
+    ratios = [(weight or 1).as_integer_ratio() for weight in weights]
+    denominator = lcm(*(below for _, below in ratios))
+    whole = [above * (denominator // below) for above, below in ratios]
     divisor = gcd(*whole)
     return [weight // divisor for weight in whole]

@@ -194,7 +194,7 @@ class Registry:
                 supersedes the previous registration.
             weight: The share of traffic relative to other instances, from 0 to 65535, for the
                 "weighted" policy. A weight of 0 drains the instance under every policy. None counts
-                as the average weight.
+                as 1.
             zone: The availability zone of the instance.
             version: The version that the instance runs. Defaults to ``$WAYPOST_VERSION``.
             lane: The lane to register in, so that the instance gets only the calls that are marked

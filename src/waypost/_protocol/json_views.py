@@ -23,7 +23,7 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     port: int
     """The port that the instance listens on."""
     weight: float | None
-    """The relative share of traffic. 0 means no traffic, and null means unknown."""
+    """The relative share of traffic. 0 means no traffic, and null counts as 1."""
     zone: str
     """The zone that the instance runs in, such as an availability zone."""
     version: str

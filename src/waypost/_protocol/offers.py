@@ -45,7 +45,7 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     version: str
     health: Health
     contact: int
-    weight: float | None
+    weight: float
 
     @property
     def is_suspect(self) -> bool:
@@ -64,7 +64,8 @@ def candidate_of(record: Record) -> Candidate:
     instance, contact = record.instance, _HEALTHY
     if record.suspect:
         contact = _UNCONFIRMED if is_unconfirmed(record) else _SUSPECT
-    return Candidate(instance.version, record.health, contact, instance.weight)
+    weight = 1.0 if instance.weight is None else instance.weight
+    return Candidate(instance.version, record.health, contact, weight)
 
 
 class Offer(msgspec.Struct, frozen=True, gc=False):
@@ -88,31 +89,11 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Weights(msgspec.Struct, gc=False):
-    """The own weights of some instances. An instance without a weight counts as the mean."""
+    """The own weights of some instances."""
 
     count: int = 0
-    known: int = 0
     total: float = 0.0
     heaviest: float = 0.0
-
-    def add(self, other: "_Weights") -> None:
-        self.count += other.count
-        self.known += other.known
-        self.total += other.total
-        self.heaviest = max(self.heaviest, other.heaviest)
-
-    def part(self, weight: float | None) -> float:
-        """Return an instance's part of the sum."""
-        return (weight * self.known / self.total if weight and self.known else 1) / self.count
-
-
-class _Division(msgspec.Struct, frozen=True):
-    """The calls of each serving version. Without shares, all versions have the key None."""
-
-    shares: Mapping[str | None, float]
-    weights: Mapping[str | None, _Weights]
-    scale: float | None
-    """The factor from a fraction to an equivalent weight, if those are needed."""
 
 
 class Offers(dict[Candidate, Offer]):
@@ -142,9 +123,10 @@ class Offers(dict[Candidate, Offer]):
                 self._best_tier = min(self._best_tier, rank[1])
             if each.is_usable:
                 self._best = min(self._best, rank)
-                weight = each.weight or 0.0
-                weights = _Weights(count, count if weight else 0, count * weight, weight)
-                self._usable[each.version, each.contact].add(weights)
+                weights = self._usable[each.version, each.contact]
+                weights.count += count
+                weights.total += count * each.weight
+                weights.heaviest = max(weights.heaviest, each.weight)
                 if each.contact == _HEALTHY:
                     self._healthy.add(self._peers_of(each.version))
 
@@ -164,11 +146,9 @@ class Offers(dict[Candidate, Offer]):
         role = self.role_of(each)
         tier_in_use = self._best[1] if self._usable else self._best_tier
         is_listed = not each.is_draining and tier_of(self._rule, each.version) <= tier_in_use
-        division, fraction = self._division, 0.0
-        key = each.version if each.version in division.shares else None
-        if role == "serving" and key in division.shares:
-            fraction = division.shares[key] * division.weights[key].part(each.weight)
-        weight = None if division.scale is None else fraction * division.scale
+        is_serving = role == "serving" and each.version in self._serving
+        fraction = self._fraction(each.version, each.weight) if is_serving else 0.0
+        weight = HEAVIEST * fraction / self._largest if len(self.shares) > 1 else None
         offer = self[each] = Offer(role, is_listed, fraction, weight)
         return offer
 
@@ -205,16 +185,17 @@ class Offers(dict[Candidate, Offer]):
         return {key[0]: weights for key, weights in self._usable.items() if self._serves(*key)}
 
     @cached_property
-    def _division(self) -> _Division:
-        weights: dict[str | None, _Weights] = defaultdict(_Weights)
-        for version, some in self._serving.items():
-            weights[version if self.shares else None].add(some)
-        shares = {key: 1.0 if key is None else self.shares[key] for key in weights}
-        # Other registries' clients take a missing weight for 1, which may not be the mean.
-        if len(shares) < 2 and all(w.known in (w.count, w.total) for w in weights.values()):
-            return _Division(shares, weights, None)
-        largest = max(shares[key] * each.part(each.heaviest) for key, each in weights.items())
-        return _Division(shares, weights, HEAVIEST / largest)
+    def _total(self) -> float:
+        return sum(weights.total for weights in self._serving.values())
+
+    @cached_property
+    def _largest(self) -> float:
+        return max(self._fraction(version, w.heaviest) for version, w in self._serving.items())
+
+    def _fraction(self, version: str, weight: float) -> float:
+        if not self.shares:
+            return weight / self._total
+        return self.shares[version] * (weight / self._serving[version].total)
 
     def _rank(self, version: str, contact: int) -> tuple[bool, int, bool]:
         return contact == _UNCONFIRMED, tier_of(self._rule, version), contact != _HEALTHY

@@ -16,7 +16,7 @@ from waypost.model import InstanceId, Record, Role
 @lru_cache
 def _group(version: str, contact: int) -> Candidate:
     """Return the candidate that represents a group. The cache saves an object per instance."""
-    return Candidate(version, "passing", contact, None)
+    return Candidate(version, "passing", contact, 1.0)
 
 
 _USUAL: Final = Offers(None)

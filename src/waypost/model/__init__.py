@@ -165,7 +165,7 @@ class Instance(msgspec.Struct, frozen=True, array_like=True, gc=False):
         host: The host name or IP address that consumers connect to.
         port: The port that consumers connect to.
         weight: The share of traffic relative to other instances. A weight of 0 drains the instance,
-            and None means that no weight was set.
+            and None counts as 1.
         zone: The availability zone of the instance.
         version: The version of the software that the instance runs.
         tags: Labels that consumers can filter by.
@@ -444,7 +444,7 @@ def validate_instance(instance: Instance) -> Instance:
     if weight is not None and not (0 <= weight <= WEIGHT_MAX):
         raise Invalid(
             f"The weight must be between 0 and {WEIGHT_MAX}, not {weight}. Use 0 to drain the "
-            "instance, or omit the weight if it is unknown.",
+            "instance, or omit the weight for the default of 1.",
             field="weight",
         )
     if instance.zone not in valid_texts:

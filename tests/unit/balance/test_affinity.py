@@ -119,10 +119,10 @@ def test_new_replica_takes_only_its_own_keys(count: int) -> None:
 
 
 def test_keys_follow_the_weights() -> None:
-    records = [record("a", weight=1), record("b", weight=5), record("mean")]
+    records = [record("a"), record("b", weight=5), record("c", weight=3)]
     homes = Counter(Consumer(records).homes(range(2_700)))
 
-    assert homes == pytest.approx({"a": 300, "b": 1_500, "mean": 900}, rel=0.12)
+    assert homes == pytest.approx({"a": 300, "b": 1_500, "c": 900}, rel=0.12)
 
 
 def test_pick_in_large_pool_hashes_few_instances(

@@ -116,18 +116,10 @@ def test_binary_fractions_are_exact() -> None:
     assert slots_of([0.5, 1.5, 0.25]) == [2, 6, 1]
 
 
-def test_missing_weight_counts_as_mean_of_the_others() -> None:
-    assert slots_of([1, 5, None]) == [1, 5, 3]
-    assert slots_of([1, 1, 2, None]) == [3, 3, 6, 4]
+def test_missing_weight_counts_as_1() -> None:
+    assert slots_of([1, 5, None]) == [1, 5, 1]
+    assert slots_of([0.5, None]) == [1, 2]
     assert slots_of([None, None]) == [1, 1]
-
-
-def test_drained_weight_does_not_lower_the_mean() -> None:
-    pool = pool_of({"a": 4, "b": 0, "c": None})
-
-    picks = Counter(pool.pick().id for _ in range(100))
-
-    assert picks == {"a": 50, "c": 50}
 
 
 @settings(max_examples=15)

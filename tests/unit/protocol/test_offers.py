@@ -55,8 +55,8 @@ def test_calls_follow_the_order(rule: RoutingRule | None, instances: str, expect
     assert shown == expected.split()
 
 
-def test_share_is_divided_by_the_own_weights_or_their_mean() -> None:
-    records = [record("b", 7), *(record("a", weight) for weight in (1, 3, None, 2, 0))]
+def test_share_is_divided_by_the_own_weights() -> None:
+    records = [record("b", 7), *(record("a", weight) for weight in (None, 3, 2, 2, 0))]
 
     fractions = [offer.fraction for offer in map(Offers(SPLIT, records).of, records)]
 

@@ -123,7 +123,7 @@ Weight = Annotated[
     Annotated[float, Meta(extra_json_schema={"minimum": 0, "maximum": WEIGHT_MAX})] | None,
     _documented(
         "The share of traffic relative to the other instances. Use 0 for no traffic, or null "
-        "if the weight is unknown."
+        "for the default of 1."
     ),
 ]
 Text = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_PRINTABLE}{{0,{TEXT_CHARS_MAX}}}$"})]

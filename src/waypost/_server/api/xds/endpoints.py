@@ -125,11 +125,8 @@ def numeric(host: str) -> str:
         return ""
 
 
-def _weights(declared: list[float | None]) -> list[int]:
-    """Scale weights to positive integers, using the mean for unknown weights."""
-    known = [weight for weight in declared if weight]
-    mean = sum(known) / len(known) if known else 1.0
-    weights = [mean if weight is None else weight for weight in declared]
+def _weights(weights: list[float]) -> list[int]:
+    """Scale weights to positive integers."""
     factor = 1.0 if all(float(weight).is_integer() for weight in weights) else _FRACTION
     total = sum(weights) * factor
     # Reserve 1 per weight, because rounding may increase each weight.

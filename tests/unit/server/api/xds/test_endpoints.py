@@ -66,12 +66,12 @@ def test_each_usable_version_has_its_own_locality() -> None:
     assert received == {"1": ["1"], "2-weight-5": ["3"]}
 
 
-def test_missing_weight_is_the_mean_and_fractions_are_scaled() -> None:
+def test_missing_weight_is_1_and_fractions_are_scaled() -> None:
     known = [record("a", "10.0.0.1", weight=2), record("b", "10.0.0.2", weight=4)]
     unknown = record("c", "10.0.0.3")
     halves = [record("a", "10.0.0.1", weight=0.5), record("b", "10.0.0.2", weight=1.5)]
 
-    assert weights_of([*known, unknown]) == [2, 3, 4]
+    assert weights_of([*known, unknown]) == [1, 2, 4]
     assert weights_of([unknown]) == [1]
     assert weights_of(halves) == [500, 1500]
 
