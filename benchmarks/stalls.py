@@ -59,7 +59,7 @@ def many_services(count: int) -> Iterator[Command]:
     yield from contents(100)
     for n in range(count):
         yield Register(Instance(f"many-{n}", "i", _host(n), 80, tags=("http",)))
-        yield PutKey(f"many/{n}", b"value")
+        yield PutKey(f"/many/{n}", b"value")
 
 
 SHAPES = {"even": contents, "one-service": one_service, "many-services": many_services}
@@ -193,7 +193,7 @@ async def stalls(
     )
     await server.start()
     try:
-        commands = chain(SHAPES[shape](count), [PutKey("many/first", b"value")])
+        commands = chain(SHAPES[shape](count), [PutKey("/many/first", b"value")])
         while batch := list(islice(commands, 500)):
             await server.registry.write(batch)
         addresses = server.addresses["dns"], server.addresses["xds"]

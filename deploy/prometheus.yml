@@ -1,7 +1,7 @@
 # Prometheus configuration for scraping a secured cluster. It needs two files:
 #   waypost-ca.pem  The CA certificate printed by "waypost ca".
 #   waypost.token   The token (wpt_...) from the connection string printed by
-#                   "waypost allow prometheus --resolve '*'".
+#                   "waypost allow prometheus --resolve '*/*'".
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: waypost

@@ -141,7 +141,7 @@ jobs:
 
 serviceMonitor:
   enabled: false
-  # The name of a Secret with a token (wpt_...) from "waypost allow prometheus --resolve '*'" in
+  # The name of a Secret with a token (wpt_...) from "waypost allow prometheus --resolve '*/*'" in
   # the key "token", and the output of "waypost ca" in the key "ca.crt".
   secret: ""
   labels: {}

@@ -288,6 +288,7 @@ def use_syncs(release: Release, shop: Namespace, pay: Namespace) -> None:
         reply = dns.message.from_wire(bytes.fromhex(output))
         return [str(record) for records in reply.answer for record in records]
 
+    release.waypost(f"allow dns --replace --resolve='*/*' {SECRET}")
     for namespace, host in hosts.items():
         add_endpoint(namespace, host)
     wait(lambda: all(lookup(namespace) == [host] for namespace, host in hosts.items()))

@@ -70,7 +70,9 @@ def _services(**fixed: Any) -> Any:
 
 
 def _grants(*more: str) -> Any:
-    services = _some(st.sampled_from(["orders", "*", "/*", "/dns", "staging/*", "a-*", *more]))
+    services = _some(
+        st.sampled_from(["orders", "*", "/*", "*/*", "/dns", "staging/*", "a-*", *more])
+    )
     return _struct(
         Grants,
         {"resolve": st.just(("*",))},

@@ -60,19 +60,19 @@ class FakeCatalog:
     def awaits_providers(self, names: tuple[str, ...]) -> bool:
         return False
 
-    def hides(self, name: str) -> bool:
+    def hides(self, name: str, scope: object) -> bool:
         return False
 
     def service_revision(self, name: str) -> int | None:
         return self.revisions.get(name)
 
-    def hosts_of_node(self, name: str) -> list[str]:
+    def hosts_of_node(self, name: str, scope: object) -> list[str]:
         return self.nodes.get(name, [])
 
-    def meta_of_node(self, name: str) -> Mapping[str, str]:
+    def meta_of_node(self, name: str, scope: object) -> Mapping[str, str]:
         return self.meta.get(name, {})
 
-    def nodes_at(self, address: bytes) -> list[str]:
+    def nodes_at(self, address: bytes, scope: object) -> list[str]:
         return self.machines.get(address, [])
 
     def services_at(self, address: bytes) -> list[str]:

@@ -46,7 +46,10 @@ _GRANT_OPTIONS: Final = {
         "Allow registering this service. A pattern such as 'test-*' matches by prefix.",
     ),
     "lanes": ("SERVICE", "Allow registering this service, but only in a lane."),
-    "resolve": ("SERVICE", "Allow resolving this service. Use '*' for all services."),
+    "resolve": (
+        "SERVICE",
+        "Allow resolving this service. '*' covers the identity's namespace, and '*/*' all.",
+    ),
     "operate": (
         "SERVICE",
         "Allow draining and removing any instance of this service, and splitting its traffic.",
@@ -73,8 +76,8 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
         "--namespace",
         default="",
         metavar="NAME",
-        help="The default namespace of the clients. It also applies to the services in the other "
-        "options, so '*' covers only this namespace.",
+        help="The default namespace of the clients. It also applies to the services and keys in "
+        "the other options.",
     )(with_grants)
     for field, (metavar, text) in reversed(_GRANT_OPTIONS.items()):
         flag = f"--{field.replace('_', '-')}"
@@ -163,9 +166,10 @@ def allow(
 ) -> int | None:
     """Create the identity NAME and print its connection string, for use in $WAYPOST.
 
-    By default, the identity can register the service NAME and resolve all services. The token is
-    shown only once. Running the command again with the same options changes nothing. It exits with
-    4 if the file for --output is missing, because a generated token cannot be retrieved.
+    By default, the identity can register the service NAME and resolve the services of its
+    namespace. The token is shown only once. Running the command again with the same options changes
+    nothing. It exits with 4 if the file for --output is missing, because a generated token cannot
+    be retrieved.
 
     Three names are special: 'anyone' applies to all clients without a token, 'local' to clients
     without a token on the node's machine, and 'dns' to DNS clients.

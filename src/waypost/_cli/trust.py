@@ -109,7 +109,7 @@ def add(
 ) -> int | None:
     """Add the trust rule NAME, and print the connection string for its workloads.
 
-    Without --resolve, the workloads can resolve all services, unless --agent is the only grant. The
+    Without --resolve, the workloads get --resolve '*', unless --agent is the only grant. The
     command warns if the node cannot load the issuer's keys, but still adds the rule.
     """
     if not (grants.agent and grants == Grants(agent=grants.agent, namespace=grants.namespace)):

@@ -21,7 +21,7 @@ _LENGTHS: Final = {
     "external": _limits.NOTES_CHARS_MAX,
     **dict.fromkeys(("identities", "namespaces", "services"), _limits.ENTRIES_MAX),
     "jwt": JWT_CHARS_MAX,
-    "key": _limits.KEY_BYTES_MAX,
+    "key": _limits.KEY_BYTES_MAX + 64,  # A namespace and a slash precede the key.
     "notes": _limits.NOTES_CHARS_MAX,
     "operations": _limits.OPERATIONS_MAX,
     # Long output is accepted, because the catalog truncates it.

@@ -4,8 +4,9 @@ The registry stores only the SHA-256 hash of a token. A token has at least 120 r
 cannot be recovered from its hash, and failed attempts need no rate limit.
 
 Grants refer to services by their canonical catalog names. A pattern that ends in ``*`` matches
-every name with that prefix. A leading slash exempts a pattern from the default namespace, so ``/*``
-matches the services of all namespaces.
+the names with that prefix in one namespace. That is the identity's own, unless a pattern for
+services starts with ``NAMESPACE/``, or with ``/`` for none. Only a pattern that starts with ``*/``
+applies to every namespace.
 """
 
 import re
@@ -18,9 +19,11 @@ import msgspec
 
 from waypost._protocol.claims import Claims
 from waypost._protocol.credentials import HEX_DIGITS_MIN, is_complete, is_random, secret_text
+from waypost._protocol.key_names import full_key
 from waypost.errors import Invalid, Unauthenticated, shortened
 from waypost.model import (
     is_lane,
+    namespace_of,
     qualified,
     split_lane,
     validate_namespace,
@@ -55,6 +58,10 @@ The registry selects one of these identities based on the client's protocol and 
 """
 OPERATOR: Final = "operator"
 """The identity of clients that have the cluster secret or connect through a node's Unix socket."""
+ANY_NAMESPACE: Final = "*/"
+"""The prefix of a pattern that applies to every namespace."""
+EVERYTHING: Final = "*/*"
+"""The pattern for all services or keys of all namespaces."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 TOKEN_PREFIX: Final = "wpt_"
@@ -96,7 +103,7 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lanes: tuple[str, ...] = ()
     """The services whose instances the identity may register, but only in a lane."""
     namespace: str = ""
-    """The default namespace, which also applies to the names of services in these grants."""
+    """The default namespace, which also applies to the services and keys in these grants."""
 
 
 class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -180,19 +187,42 @@ def covers(patterns: Collection[str], name: str) -> bool:
 
 
 def covers_service(patterns: Collection[str], name: str) -> bool:
-    """Return True if any of the patterns matches a service. A service includes its lanes."""
-    if name in patterns or covers_all_services(patterns, name) or f"/{name}" in patterns:
+    """Return True if any of the patterns matches a service. A service includes its lanes.
+
+    The empty name stands for the services of all namespaces.
+    """
+    if not name or not patterns:
+        return EVERYTHING in patterns
+    if name in patterns:
         return True
-    service, lane = split_lane(name)
-    return bool(lane) and (service in patterns or f"/{service}" in patterns)
-
-
-def covers_all_services(patterns: Collection[str], beginning: str = "") -> bool:
-    """Return True if one of the patterns matches every service with the given prefix."""
-    for pattern in patterns:
-        if pattern.endswith("*") and beginning.startswith(pattern[:-1].removeprefix("/")):
+    namespace = namespace_of(name)
+    for each in patterns:
+        if each.startswith(ANY_NAMESPACE):
+            pattern = namespace + each[1:] if namespace else each[2:]
+        elif namespace_of(pattern := each.removeprefix("/")) != namespace:
+            continue
+        if pattern.endswith("*"):
+            if name.startswith(pattern[:-1]):
+                return True
+        elif pattern in (name, split_lane(name)[0]):
             return True
     return False
+
+
+def covers_namespace(patterns: Collection[str], namespace: str) -> bool:
+    """Return True if one of the patterns matches every service of a namespace, which may be ""."""
+    is_named = f"{namespace}/*" in patterns or (not namespace and "*" in patterns)
+    return is_named or EVERYTHING in patterns
+
+
+def key_patterns(patterns: Collection[str], own_namespace: str, key: str) -> list[str]:
+    """Return the full forms of an identity's key patterns that apply to a full key's namespace."""
+    namespace = namespace_of(key)
+    return [
+        full_key(each.removeprefix(ANY_NAMESPACE), namespace)
+        for each in patterns
+        if namespace == own_namespace or each.startswith(ANY_NAMESPACE)
+    ]
 
 
 def may_register(grants: Grants, name: str) -> bool:

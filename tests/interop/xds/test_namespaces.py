@@ -37,8 +37,7 @@ def test_same_name_leads_to_the_environment_of_each_client(tmp_path: Path) -> No
 
         register("staging", providers["staging"])
         register("prod", providers["prod"])
-        cluster.run("allow", "dns", "--resolve", "*")
-        agent = cluster.start_agent("machine", cluster.shop, "--namespace", "staging")
+        agent = cluster.start_agent("machine", cluster.shop, namespace="staging")
         xds = [agent["xds"]]
         token = cluster.allow("edge", "--namespace", "prod").partition("@")[0]
         selecting = js_client(tmp_path / "selecting", xds, "xds:///rpc")

@@ -39,7 +39,9 @@ async def find(cluster: Cluster, name: str, key: str) -> Pair | None:
 
 
 async def open_session(cluster: Cluster, name: str, ttl_ms: int = 0) -> str:
-    _, holder = await keys(cluster, name).open(OpenLockSession("", "", "n", ttl_ms, "release", 0))
+    _, holder = await keys(cluster, name).open(
+        OpenLockSession("", "", "n", ttl_ms, "release", 0), ""
+    )
     return holder
 
 
@@ -74,12 +76,12 @@ async def test_exactly_one_concurrent_session_acquires_a_lock(
         ]
 
         got = await asyncio.gather(
-            *(acquire(cluster, name, service, holder) for name, holder in holders)
+            *(acquire(cluster, name, f"{service}/lock", holder) for name, holder in holders)
         )
 
         assert sum(got) == 1
         _, winner = holders[got.index(True)]
-        found = await find(cluster, cluster.names[-1], service)
+        found = await find(cluster, cluster.names[-1], f"{service}/lock")
         assert found is not None
         assert found.holder == winner
         for name, holder in holders:
@@ -125,21 +127,21 @@ async def test_transaction_is_atomic_across_nodes_services_and_keys(
 
 async def test_lock_session_lives_while_renewed_at_any_node(cluster: Cluster, service: str) -> None:
     holder = await open_session(cluster, cluster.names[0], TTL_MS // 2)
-    assert await acquire(cluster, cluster.names[-1], service, holder)
+    assert await acquire(cluster, cluster.names[-1], f"{service}/lock", holder)
 
     for turn in range(8):
         await asyncio.sleep(RENEW_EVERY_S)
         name = cluster.names[turn % len(cluster.names)]
         renewed = time.monotonic()
         await keys(cluster, name).renew(holder)
-    found = await find(cluster, cluster.names[0], service)
+    found = await find(cluster, cluster.names[0], f"{service}/lock")
     assert found is not None
     assert found.holder == holder
 
     node = cluster.up[cluster.names[0]].node
     await wait_until(lambda: node.catalog.lock_sessions.find(holder) is None)
     assert time.monotonic() - renewed >= TTL_MS / 1_000 - 0.05, "a lock session lasts twice its TTL"
-    found = await find(cluster, cluster.names[-1], service)
+    found = await find(cluster, cluster.names[-1], f"{service}/lock")
     assert found is not None
     assert found.holder == ""
     for name in cluster.names:
@@ -186,7 +188,7 @@ async def test_cut_off_node_neither_renews_nor_expires_a_lock_session(
 ) -> None:
     name = faulty.names[0]
     holder = await open_session(faulty, name, 2 * TTL_MS)
-    assert await acquire(faulty, name, service, holder)
+    assert await acquire(faulty, name, f"{service}/lock", holder)
     await faulty.cut_off(name)
     operations, ended = keys(faulty, name), time.monotonic() + 5 * TTL_MS / 1_000
 

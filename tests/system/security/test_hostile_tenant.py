@@ -336,7 +336,7 @@ def state_of_victim(catalog: Catalog) -> list[object]:
         records,
         [catalog.checks.own(("orders", record.instance.id)) for record in records],
         [name for name in (*catalog.nodes.entries, *catalog.checks.nodes) if name[:3] != "odd"],
-        list(catalog.keys.under("orders/")),
+        list(catalog.keys.under("/orders/")),
         catalog.serial < 1_000_000,
     ]
 

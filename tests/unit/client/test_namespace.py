@@ -79,7 +79,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 async def test_sources_have_an_order(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    token = await cluster.token("staging", resolve=("/*",))
+    token = await cluster.token("staging", resolve=("*/*",))
 
     async def found(in_string: str, **options: Any) -> list[str]:
         client = await cluster.client(cluster.address(token, in_string), **options)
@@ -132,7 +132,7 @@ async def test_first_request_of_each_method_uses_the_namespace(cluster: Cluster)
 
 
 async def test_names_from_before_the_first_connection_are_corrected(cluster: Cluster) -> None:
-    token = await cluster.token("staging", resolve=("/*",))
+    token = await cluster.token("staging", resolve=("*/*",))
     cluster.link.cut()
     client = await cluster.client(cluster.address(token))
     names = "ratings", "/ratings", "staging/ratings", "ratings.service.prod.ns"

@@ -116,12 +116,12 @@ async def test_revocation_removes_instances_and_locks(server: LocalServer) -> No
     session = (await server.request("/v1/session/create", method="PUT", headers=pay)).json()["ID"]
     await server.request(f"/v1/kv/pay/lock?acquire={session}", method="PUT", headers=pay)
     catalog = server.node.catalog
-    assert catalog.keys.held_by(session)
+    assert catalog.keys.held_by(f"/{session}")
 
     assert (await administer(server, "revoke", "pay")).outcome == 1
 
     assert catalog.service("pay") is None
-    assert not catalog.keys.held_by(session)
+    assert not catalog.keys.held_by(f"/{session}")
 
 
 async def test_watch_shows_the_author_only_to_operators(server: LocalServer) -> None:
@@ -154,7 +154,7 @@ async def test_access_log_has_logins_refusals_and_key_reads(server: LocalServer)
     entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(server, wire.ACCESS_LOG)}
 
     assert entries["pay", "log-in"] == []
-    assert entries["pay", "read-key"] == ["pay/a"]
+    assert entries["pay", "read-key"] == ["/pay/a"]
     assert entries["pay", "denied"] == ["PUT /v1/kv/pay/a"]
     assert entries["anyone", "refused"] == ["127.0.0.1: unauthenticated"]
 

@@ -103,7 +103,7 @@ async def test_http_requests_count_for_their_sender(
 ) -> None:
     monkeypatch.setattr(limits, "UNFINISHED_BYTES_MAX", 100_000)
     async with running_server() as server:
-        await server.registry.write([PutKey("a", b"")])
+        await server.registry.write([PutKey("/a", b"")])
         streams = [await send(server.http_address, request_bytes) for _ in range(5)]
 
         assert b" 429 " in await first_line(streams)

@@ -149,7 +149,7 @@ class NamespaceTable(_Table, frozen=True, kw_only=True):
 
 class _GrantsTable(_Table, frozen=True, kw_only=True):
     namespace: Annotated[
-        str, _about("The default namespace, which also applies to the services in these grants.")
+        str, _about("The default namespace, which also applies to these services and keys.")
     ] = ""
     register: Annotated[
         _Names, _about("The services that it may register. A final * matches any text.")

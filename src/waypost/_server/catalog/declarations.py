@@ -25,6 +25,7 @@ from waypost._protocol.declarations import (
     key_text,
 )
 from waypost._protocol.identities import (
+    EVERYTHING,
     IDENTITIES_MAX,
     IMPLIED,
     OPERATOR,
@@ -72,7 +73,7 @@ def applicant_of(catalog: Catalog, name: str) -> Applicant:
     if name == OPERATOR or (is_open and not table.has_admin):
         grants = Grants(admin=True)
     elif is_open or not name:
-        grants = replace(grants, operate=("*",))
+        grants = replace(grants, operate=(EVERYTHING,))
     return Applicant(tenant_of(name), grants)
 
 

@@ -25,6 +25,7 @@ from waypost._protocol.commands import (
     DropNode,
     EndLogin,
     FireEvent,
+    KeyOperation,
     LogOut,
     OnCheck,
     OnNode,
@@ -47,15 +48,18 @@ from waypost._protocol.commands import (
 from waypost._protocol.declarations import EntryKey
 from waypost._protocol.health_checks import NodeName, alias_target
 from waypost._protocol.identities import (
+    EVERYTHING,
     WITHOUT_TOKEN,
     Grants,
     Identity,
     covers,
     covers_all,
-    covers_all_services,
+    covers_namespace,
     covers_service,
+    key_patterns,
     may_register,
 )
+from waypost._protocol.key_names import full_key, quoted_key, short_key
 from waypost._protocol.mcp_a2a.descriptions import read_description, text_of
 from waypost._protocol.trust_rules import rule_name_of
 from waypost.errors import Denied, Invalid
@@ -208,8 +212,6 @@ _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     DropNode: "deregister a node",
     RemoveMachine: "remove a machine",
     FireEvent: "fire an event",
-    PutKey: "write the key {}",
-    DropKey: "delete the key {}",
     OpenLockSession: "create a lock session",
     CloseLockSession: "destroy this lock session",
     Transact: "run every operation in this transaction",
@@ -222,17 +224,20 @@ Commands that only admins may run are not listed.
 
 def what_it_does(command: Command | Operation) -> str:
     """Describe a command for an error message, for example "write the key 'a'"."""
+    if isinstance(command, PutKey):
+        return f"write the key {quoted_key(command.key)}"
+    if isinstance(command, DropKey):
+        what = "keys under" if command.is_prefix else "key"
+        return f"delete the {what} {quoted_key(command.key)}"
     targets = _mirrored(command)
     if isinstance(command, RegisterChecked):
         command = command.register
-    names = [getattr(command, "service", ""), getattr(command, "key", "")]
+    names = [getattr(command, "service", "")]
     if isinstance(command, Register):
         names = [command.instance.service, *_aliases(command.instance)]
     shown = " and ".join(repr(name[:200]) for name in dict.fromkeys(names) if name)
-    if isinstance(command, DropKey) and command.is_prefix:
-        return f"delete the keys under {shown}" if shown else "delete all keys"
     action = _ACTIONS.get(type(command), "perform this admin operation")
-    # Commands for node checks have no service or key, so name "a node" as the target.
+    # Commands for node checks have no service, so name "a node" as the target.
     action = action.format(shown or "a node")
     return f"{action} with an alias check of {targets[0][:200]!r}" if targets else action
 
@@ -247,6 +252,11 @@ def _may_change(grants: Grants, service: ServiceName) -> bool:
 def _may_see(grants: Grants, service: ServiceName) -> bool:
     """Return True if the grants allow reading a service. An empty name means all services."""
     return grants.viewer or _may_call(grants, service)
+
+
+def may_see_namespace(grants: Grants, namespace: str) -> bool:
+    """Return True if a pattern allows reading every service of a namespace."""
+    return covers_namespace(grants.resolve + grants.register + grants.operate, namespace)
 
 
 def _may_call(grants: Grants, service: ServiceName) -> bool:
@@ -286,7 +296,7 @@ def _may_override(identity: Identity, command: Override) -> bool:
         return _may_change(grants, command.service)
     # These keys can publish the instance under another name, which depends on the provider's keys.
     if any(key in _ALIASES or _MCP_KEY.fullmatch(key) for key in meta):
-        return covers_all_services(grants.register)
+        return EVERYTHING in grants.register
     return may_register(grants, command.service)
 
 
@@ -296,7 +306,7 @@ def may_declare(grants: Grants, key: EntryKey) -> bool:
     return (
         grants.admin
         or (kind == "services" and covers_service(grants.operate, name))
-        or (kind == "namespaces" and covers_all_services(grants.operate, f"{name}/"))
+        or (kind == "namespaces" and covers_namespace(grants.operate, name))
     )
 
 
@@ -378,7 +388,7 @@ def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportChe
 
 def _may_change_node(grants: Grants, node: NodeName) -> bool:
     # A node affects every service on it, so only its agent needs no grant for all services.
-    return covers(grants.agent, node) or covers_all_services(grants.operate)
+    return covers(grants.agent, node) or EVERYTHING in grants.operate
 
 
 def _may_mirror(identity: Identity, command: Command) -> bool:
@@ -393,10 +403,6 @@ def _mirrored(command: Command | Operation) -> list[ServiceName]:
     return [alias_target(check)[0] for check in checks if check.kind == "alias"]
 
 
-def _may_operate_all(identity: Identity, _: object) -> bool:
-    return covers_all_services(identity.grants.operate)
-
-
 def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck) -> bool:
     """Return True if the identity may run a node, service or check operation in a transaction.
 
@@ -406,35 +412,35 @@ def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck)
     """
     grants = identity.grants
     is_open = operation.verb == "get" and not isinstance(operation, OnCheck)
-    return covers_all_services(grants.resolve if is_open else grants.operate)
+    return EVERYTHING in (grants.resolve if is_open else grants.operate)
 
 
 # Keys
 
 
 def _may_use_lock_session(identity: Identity, lock_session_id: str) -> bool:
-    """Return True if the identity owns the lock session or has a grant for all keys."""
-    keys = identity.grants.keys
-    if not keys or covers_all(keys, ""):
+    """Return True if the identity owns the lock session or may use all keys of its namespace."""
+    keys = key_patterns(identity.grants.keys, identity.grants.namespace, lock_session_id)
+    if not keys or covers_all(keys, full_key("", namespace_of(lock_session_id))):
         return bool(keys)
-    head, seal = lock_session_id[:-_SEAL_DIGITS], lock_session_id[-_SEAL_DIGITS:]
+    head, seal = short_key(lock_session_id)[:-_SEAL_DIGITS], lock_session_id[-_SEAL_DIGITS:]
     return seal == _seal(identity.name, head)
 
 
+def _covers_key(identity: Identity, patterns: tuple[str, ...], operation: KeyOperation) -> bool:
+    is_prefix = isinstance(operation, ReadKey | DropKey) and operation.is_prefix
+    full = key_patterns(patterns, identity.grants.namespace, operation.key)
+    return (covers_all if is_prefix else covers)(full, operation.key)
+
+
 def _may_put_key(identity: Identity, command: PutKey) -> bool:
-    return covers(identity.grants.keys, command.key) and all(
+    return _covers_key(identity, identity.grants.keys, command) and all(
         _may_use_lock_session(identity, each) for each in (command.acquire, command.release) if each
     )
 
 
 def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
-    patterns = (*identity.grants.keys, *identity.grants.keys_read)
-    is_prefix = isinstance(operation, ReadKey) and operation.is_prefix
-    return (covers_all if is_prefix else covers)(patterns, operation.key)
-
-
-def _may_drop_key(identity: Identity, command: DropKey) -> bool:
-    return (covers_all if command.is_prefix else covers)(identity.grants.keys, command.key)
+    return _covers_key(identity, identity.grants.keys + identity.grants.keys_read, operation)
 
 
 COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], bool]]] = {
@@ -455,11 +461,11 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
     PutNode: lambda who, command: _may_change_node(who.grants, command.entry.name),
     DropNode: lambda who, command: _may_change_node(who.grants, command.node),
     RemoveMachine: lambda who, command: covers(who.grants.agent, command.node),
-    FireEvent: _may_operate_all,
+    FireEvent: lambda who, event: covers_namespace(who.grants.operate, namespace_of(event.name)),
     EndLogin: lambda who, command: who.name == command.name,
     LogOut: lambda who, command: who.name == command.name,
     PutKey: _may_put_key,
-    DropKey: _may_drop_key,
+    DropKey: lambda who, command: _covers_key(who, who.grants.keys, command),
     ReadKey: _may_read_key,
     CheckKey: _may_read_key,
     OpenLockSession: lambda who, command: _may_use_lock_session(who, command.id),

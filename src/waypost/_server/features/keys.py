@@ -41,6 +41,7 @@ from waypost._protocol.health_checks import (
     validate_node,
     validate_node_name,
 )
+from waypost._protocol.key_names import full_key, short_key
 from waypost._server.catalog.lock_sessions import (
     LEASE_TTLS,
     lost_check,
@@ -160,8 +161,8 @@ class KeyOperations:
 
     # Lock sessions
 
-    async def open(self, request: OpenLockSession) -> tuple[Revision, str]:
-        """Open a lock session, and return the revision and the new session's id."""
+    async def open(self, request: OpenLockSession, namespace: str) -> tuple[Revision, str]:
+        """Open a lock session, and return the revision and the new session's full id."""
         texts = (request.name, request.node, *request.node_checks, *request.service_checks)
         if sum(map(len, texts)) > LOCK_SESSION_CHARS_MAX:
             raise Invalid(
@@ -169,7 +170,7 @@ class KeyOperations:
                 f"in total, but the limit is {LOCK_SESSION_CHARS_MAX}. Use fewer checks.",
                 field="holder",
             )
-        lock_session_id = _new_lock_session_id()
+        lock_session_id = full_key(_new_lock_session_id(), namespace)
         commands: list[Command] = []
         session, lease_ms, node = (
             session_of(lock_session_id),
@@ -284,7 +285,8 @@ class KeyOperations:
                 field="payload",
             )
         for name in ("name", "node", "service", "tag"):
-            if len(getattr(event, name)) > EVENT_TEXT_CHARS_MAX:
+            text = short_key(event.name) if name == "name" else getattr(event, name)
+            if len(text) > EVENT_TEXT_CHARS_MAX:
                 raise Invalid(
                     f"The event's {name} must not exceed {EVENT_TEXT_CHARS_MAX} characters.",
                     field=name,
@@ -406,7 +408,8 @@ def _validate_operation(operation: Operation) -> None:
             assert_never(operation)
 
 
-def _validate_key(key: str, *, may_be_empty: bool = False) -> None:
+def _validate_key(full: str, *, may_be_empty: bool = False) -> None:
+    key = short_key(full)
     if not key and not may_be_empty:
         raise Invalid("The key must not be empty.", field="key")
     if len(key.encode()) > KEY_BYTES_MAX:

@@ -4,19 +4,18 @@ The catalog, the grants and the views use only full names, as does the native pr
 APIs translate where they parse a name and where they render one. A cache of rendered names must
 therefore have the namespace in its key.
 
-A default namespace restricts nothing, because the grants do that. DNS clients have no grants of
-their own, so they are the exception.
+A default namespace restricts nothing, because the grants do that.
 """
 
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.identities import Grants, covers_all_services, covers_service, sha256_of
+from waypost._protocol.identities import DNS, IMPLIED, Grants, Identity, sha256_of
 from waypost._server.catalog.tables.identities import IdentityTable
-from waypost._server.registry.auth.principals import Principal, identity_namespace
+from waypost._server.registry.auth.principals import Principal
 from waypost.model import (
-    AT_SITE,
     ServiceName,
     namespace_of,
     qualified,
@@ -97,36 +96,43 @@ def default_namespace(
     return namespace if has_own_token and namespace else agent.namespace or namespace
 
 
-class DnsScope(NamedTuple):
-    """The namespace of some DNS clients, and the services that they may look up.
-
-    The grants of the ``dns`` identity apply in addition.
-    """
+class DnsScope(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
+    """The namespace of some DNS clients, and an identity with the grants that apply to them."""
 
     namespace: Namespace
-    patterns: tuple[str, ...]
-
-    def includes(self, name: ServiceName) -> bool:
-        """Return True if the clients may look up a full name, which may select a site."""
-        return covers_service(self.patterns, name.partition(AT_SITE)[0])
+    identity: Identity
 
 
-def scope_of_node(grants: Grants) -> DnsScope | None:
-    """Return the scope of the clients on a node's own DNS ports, given the grants of ``dns``."""
-    if not grants.namespace:
+def scope_of_node(identities: IdentityTable) -> DnsScope | None:
+    """Return the scope of the clients on a node's own DNS ports, or None if they see everything."""
+    dns = identities.by_name.get(DNS, IMPLIED[DNS]).grants
+    return _scope(dns, dns, dns.namespace, is_enforced=identities.is_enforced)
+
+
+def scope_of_agent(
+    identities: IdentityTable, namespace: str, principal: Principal | None
+) -> DnsScope | None:
+    """Return the scope of an agent's DNS clients. ``namespace`` is the agent's choice, or ""."""
+    dns = identities.by_name.get(DNS, IMPLIED[DNS]).grants
+    agent = Grants() if principal is None else principal.identity.grants
+    namespace = validate_namespace(namespace) if namespace else agent.namespace
+    return _scope(dns, agent, namespace, is_enforced=identities.is_enforced)
+
+
+@lru_cache(256)  # An agent's scope is needed for each of its queries.
+def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) -> DnsScope | None:
+    """Apply the grants of ``dns`` in the server's namespace, and add its grants for the others."""
+    if not (is_enforced or namespace):
         return None
-    # The agents of all environments need the grant '/*'. It makes no exception here, because the
-    # machines of every environment can reach these ports without a token.
-    others = (each for each in grants.resolve if not covers_all_services((each,)))
-    return DnsScope(Namespace(grants.namespace), (f"{grants.namespace}/*", *others))
-
-
-def scope_of_agent(namespace: str, principal: Principal | None) -> DnsScope | None:
-    """Return the scope of an agent's DNS clients, or None if the agent has no namespace."""
-    of_identity = identity_namespace(principal)
-    if not (namespace := validate_namespace(namespace) if namespace else of_identity):
-        return None
-    # Grants that were written without a namespace, such as '*', make no deliberate exception.
-    others = principal.identity.grants.resolve if principal and of_identity else ()
-    # The agent chooses its namespace, so that choice must not open another environment.
-    return DnsScope(Namespace(namespace), (f"{of_identity or namespace}/*", *others))
+    # An agent chooses ``namespace``, so only the namespace of its identity may grant anything.
+    own = server.namespace if is_enforced else namespace
+    patterns = [
+        f"{own}/{each.removeprefix(f'{dns.namespace}/')}"
+        if namespace_of(each) == dns.namespace
+        else each
+        for each in dns.resolve
+    ]
+    patterns += [each for each in server.resolve if namespace_of(each) != server.namespace]
+    patterns += [] if is_enforced else [f"{own}/*"]
+    grants = Grants(resolve=tuple(patterns), namespace=namespace)
+    return DnsScope(Namespace(namespace), Identity(DNS, grants, 0))

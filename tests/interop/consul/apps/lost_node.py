@@ -59,5 +59,5 @@ def run(nodes: list[Machine], machine: Machine) -> None:
 
 
 if __name__ == "__main__":
-    with waypost_cluster(Path(sys.argv[1]), "--operate '*'") as started:
+    with waypost_cluster(Path(sys.argv[1]), "--operate '*/*'") as started:
         run(started[:3], started[3])

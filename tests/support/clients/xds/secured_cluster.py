@@ -54,7 +54,7 @@ class SecuredCluster(contextlib.ExitStack):
                 node.wait_ready()
             self.admin = self.nodes["a"].address
             self.admin = self.allow("admin", "--admin", "--secret-file", str(self._secret))
-            self.shop = self.allow("shop", "--resolve", "*")
+            self.shop = self.allow("shop", "--resolve", "*/*")
             self.ca.write_text(self.run("ca"))
         except BaseException:
             self.close()
@@ -91,14 +91,17 @@ class SecuredCluster(contextlib.ExitStack):
         where = "--id", id_, "--host", "127.0.0.1", "--port", str(port)
         self.run("register", service, *where, "--ttl", "0", *options)
 
-    def start_agent(self, name: str, default_token: str, *more: str) -> dict[str, str]:
+    def start_agent(
+        self, name: str, default_token: str, *more: str, namespace: str = ""
+    ) -> dict[str, str]:
         """Start an agent, and return the addresses of its APIs."""
         file = self.directory / f"{name}.token"
         file.touch(0o600)
         file.write_text(default_token)
         options = ["--name", name, "--default-token-file", str(file), *more]
         options += ["--http-port", "0", "--dns-port", "0", "--xds-port", "0"]
-        agent = self.cli.start("agent", *options, server=self.allow(name, "--agent", name))
+        own = self.allow(name, "--agent", name, "--namespace", namespace)
+        agent = self.cli.start("agent", *options, server=own)
         self.agents[name] = agent
         ready: dict[str, str] = self.enter_context(agent).read_json()
         return ready

@@ -42,7 +42,7 @@ async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
 async def default_file(server: LocalServer, tmp_path: Path) -> AsyncIterator[Path]:
     """Return a file with a default token that has no namespace, and may use every service."""
     file = tmp_path / "default"
-    file.write_text(await allow(server, "programs", register=("*",)))
+    file.write_text(await allow(server, "programs", register=("*/*",), keys=("*/*",)))
     yield file  # noqa: PT022 - the test runner supports only generators as async fixtures
 
 
@@ -78,7 +78,8 @@ async def endpoints(agent: RunningAgent, token: str = "", cluster: str = "") -> 
 async def test_agent_has_one_namespace_for_all_apis(
     source: str, server: LocalServer, relay: Relay, default_file: Path
 ) -> None:
-    own = await agent_token(server, namespace="staging" if source == "identity" else "")
+    of_identity = "staging" if source == "identity" else ""
+    own = await agent_token(server, namespace=of_identity, resolve=("staging/*",))
     text = through(relay, server, own)
     if source == "connection string":
         text = text.replace("#", "/staging#")
@@ -101,9 +102,10 @@ async def test_agent_has_one_namespace_for_all_apis(
 async def test_own_token_ranks_above_the_agent_and_the_default_token_below(
     server: LocalServer, relay: Relay, default_file: Path
 ) -> None:
-    default_file.write_text(await allow(server, "lent", namespace="prod", resolve=("/*",)))
+    default_file.write_text(await allow(server, "lent", namespace="prod", resolve=("*/*",)))
     text = through(relay, server, await agent_token(server))
-    prod, plain = await allow(server, "web", namespace="prod"), await allow(server, "plain")
+    prod = await allow(server, "web", namespace="prod")
+    plain = await allow(server, "plain", resolve=("staging/*",))
 
     async with running(
         text, namespace="staging", default_token_file=default_file, xds_port=0
@@ -141,7 +143,7 @@ async def test_dns_leaves_the_namespace_only_for_the_grants_of_the_agent(
     plain_token = await agent_token(server, "plain")
 
     async with running(through(relay, server, plain_token)) as plain:
-        assert await plain.lookup("ratings.service.prod.ns.consul") == PROD
+        assert await plain.lookup("ratings.service.prod.ns.consul") == "REFUSED"
         assert await plain.lookup("ratings.service.consul") == ["127.0.0.3"]
         await plain.put("agent/leave", token=operator_token(server.node.operator_keys[0]))
     async with running(through(relay, server, own)) as agent:
@@ -153,10 +155,11 @@ async def test_dns_leaves_the_namespace_only_for_the_grants_of_the_agent(
 
 
 @pytest.mark.parametrize(("grant", "expected"), [("*", "REFUSED"), ("prod/ratings", PROD)])
+@pytest.mark.parametrize("namespace", ["", "staging"])
 async def test_agent_cannot_choose_another_environment_for_dns(
-    grant: str, expected: object, server: LocalServer, relay: Relay
+    namespace: str, grant: str, expected: object, server: LocalServer, relay: Relay
 ) -> None:
-    own = await agent_token(server, namespace="staging", resolve=(grant,))
+    own = await agent_token(server, namespace=namespace, resolve=(grant,))
 
     async with running(through(relay, server, own), namespace="prod") as agent:
         assert await agent.lookup("ratings.service.consul") == expected
@@ -166,7 +169,7 @@ async def test_agent_cannot_choose_another_environment_for_dns(
 async def test_dns_port_of_a_node_hides_the_environments_that_agents_serve(
     server: LocalServer, relay: Relay
 ) -> None:
-    grants = Grants(resolve=("/*", "shared/*"), namespace="public")
+    grants = Grants(resolve=("*", "shared/*"), namespace="public")
     await administer(server, "allow", "dns", grants, replaces=True)
     await register(server, "public/status", 5)
     host, port = server.host_and_port("dns")
@@ -183,6 +186,37 @@ async def test_dns_port_of_a_node_hides_the_environments_that_agents_serve(
         assert await on_node(name) == "REFUSED"
     assert await on_node("status.service") == ["127.0.0.5"]
     assert await on_node("db.service.shared.ns") == ["127.0.0.4"]
+
+
+async def test_grants_of_dns_restrict_every_agent(server: LocalServer, relay: Relay) -> None:
+    await administer(server, "allow", "dns", Grants(resolve=("web",)), replaces=True)
+    await register(server, "staging/web", 5)
+    own = await agent_token(server, namespace="staging")
+
+    async with running(through(relay, server, own)) as agent:
+        assert await agent.lookup("web.service.consul") == ["127.0.0.5"]
+        assert await agent.lookup("ratings.service.consul") == "REFUSED"
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_cached_keys_stay_in_their_namespace(
+    server: LocalServer, relay: Relay, default_file: Path
+) -> None:
+    text = through(relay, server, await agent_token(server, namespace="staging"))
+    prod = await allow(server, "web", namespace="prod", keys=("*",))
+    plain = await allow(server, "plain", keys=("*",))
+
+    async def flags() -> list[int]:
+        return [(await agent.get("kv/a?stale", token=t)).json()[0]["Flags"] for t in ("", prod)]
+
+    async with running(text, default_token_file=default_file) as agent:
+        await agent.put("kv/a?flags=1")
+        await agent.put("kv/a?flags=2", token=prod)
+        await agent.get("kv/a", 403, plain)
+        assert [pair.key for pair in server.node.catalog.keys.under("")] == ["prod/a", "staging/a"]
+        assert await flags() == [1, 2]
+        await cut(relay, agent)
+        assert await flags() == [1, 2]
 
 
 @pytest.mark.usefixtures("no_hold")
@@ -228,7 +262,9 @@ async def test_saved_state_is_used_only_in_its_namespace(
 ) -> None:
     monkeypatch.setattr(app, "HOLD_S", 0)
     tokens = {
-        each: await agent_token(server, each, namespace=each if source == "identity" else "")
+        each: await agent_token(
+            server, each, namespace=each if source == "identity" else "", resolve=("*/*",)
+        )
         for each in ("staging", "prod")
     }
 

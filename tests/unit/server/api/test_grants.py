@@ -357,10 +357,10 @@ class Target:
         await registry.register(instance, ttl_ms=3_600_000, checks=checks)
         for each in checks:
             await features.checks.report("orders", "o-1", each.id, "passing", SECRET)
-        if registry.unfiltered.catalog.lock_sessions.find(self.lock) is None:
+        if registry.unfiltered.catalog.lock_sessions.find(f"/{self.lock}") is None:
             request = OpenLockSession("", "orders", "machine", 3_600_000, "release", 0)
-            _, self.lock = await features.keys.open(request)
-        await features.keys.put(PutKey("orders/a", SECRET.encode(), acquire=self.lock))
+            self.lock = (await features.keys.open(request, ""))[1].removeprefix("/")
+        await features.keys.put(PutKey("/orders/a", SECRET.encode(), acquire=f"/{self.lock}"))
 
     def state(self) -> list[object]:
         """Return the data that an unauthorized request must not change."""
@@ -372,7 +372,7 @@ class Target:
             catalog.nodes.entries.copy(),
             catalog.checks.nodes.copy(),
             list(catalog.keys.under("")),
-            catalog.lock_sessions.find(self.lock),
+            catalog.lock_sessions.find(f"/{self.lock}"),
             catalog.events.count,
         ]
 

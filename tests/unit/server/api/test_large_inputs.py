@@ -108,14 +108,16 @@ async def test_large_tree_is_deleted_in_bounded_writes(
 ) -> None:
     monkeypatch.setattr(keys, "TREE_KEYS_MAX", limit)
     node, others = server.node, ["s", "t", "t0"]
-    await server.registry.write([PutKey(key, b"") for key in (*others, *(f"t/{n}" for n in names))])
+    await server.registry.write(
+        [PutKey(f"/{key}", b"") for key in (*others, *(f"t/{n}" for n in names))]
+    )
     counts = [len(node.catalog.keys)]
-    stop = node.observers.key_waits.on_prefix("t/", lambda: counts.append(len(node.catalog.keys)))
+    stop = node.observers.key_waits.on_prefix("/t/", lambda: counts.append(len(node.catalog.keys)))
 
     await server.request("/v1/kv/t/?recurse", method="DELETE")
 
     stop()
-    assert [pair.key for pair in node.catalog.keys.under("")] == others
+    assert [pair.key[1:] for pair in node.catalog.keys.under("")] == others
     assert max(before - after for before, after in pairwise(counts)) <= limit
 
 

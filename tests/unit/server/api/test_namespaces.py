@@ -66,7 +66,9 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
     config = secured_config(tmp_path)
     async with running_server(config, xds_port=0, dns_port=0) as server:
         tokens = {
-            name: await allow(server, f"in{name}", namespace=name, register=("*",), resolve=("/*",))
+            name: await allow(
+                server, f"in{name}", namespace=name, register=("*",), resolve=("*/*",)
+            )
             for name in HOSTS
         }
         node = Node(server, tokens)
@@ -192,8 +194,8 @@ async def test_token_cannot_leave_its_namespace_by_default(node: Node) -> None:
         assert response.status_code == 403, other
 
 
-@pytest.mark.parametrize(("pattern", "status"), [("*", 403), ("/*", 200)])
-async def test_only_a_leading_slash_grants_all_services(
+@pytest.mark.parametrize(("pattern", "status"), [("*", 403), ("/*", 403), ("*/*", 200)])
+async def test_only_an_explicit_pattern_grants_all_services(
     node: Node, pattern: str, status: int
 ) -> None:
     token = await allow(node.server, "ops", namespace="staging", operate=(pattern,))

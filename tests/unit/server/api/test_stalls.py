@@ -43,7 +43,7 @@ async def fill(server: LocalServer, count: int) -> None:
 )
 async def test_one_change_wakes_many_queries_in_slices(server: LocalServer, path: str) -> None:
     await fill(server, 200)
-    await server.registry.write([PutKey(f"web/{n}", bytes(100)) for n in range(1_000)])
+    await server.registry.write([PutKey(f"/web/{n}", bytes(100)) for n in range(1_000)])
     index = await index_of(server, f"/v1/{path.format(number=0)}")
     host, _, port = server.http_address.rpartition(":")
     connections = [await asyncio.open_connection(host, port) for _ in range(200)]
@@ -53,7 +53,7 @@ async def test_one_change_wakes_many_queries_in_slices(server: LocalServer, path
     await wait_until(lambda: len(waits_of(server)) == len(connections), "all queries are blocked")
 
     with count_steps() as meter:
-        await server.registry.write([SetHealth("web", "i0", "warning"), PutKey("web/0", b"new")])
+        await server.registry.write([SetHealth("web", "i0", "warning"), PutKey("/web/0", b"new")])
         lines = [await reader.readline() for reader, _ in connections]
 
     for _, writer in connections:

@@ -71,14 +71,22 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.identities import ANYONE, Grants, Identity, covers, covers_all
+from waypost._protocol.identities import (
+    ANYONE,
+    Grants,
+    Identity,
+    covers,
+    covers_all,
+    covers_service,
+    validate_grants,
+)
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.catalog.permissions import lock_session_id_of, may, may_request, session_of
 from waypost.model import Attachment, Instance
 
 INSTANCE = Instance("orders", "o-1", "10.0.0.1", 80)
 OWN = session_of("me", "s")
-LOCK_SESSION = lock_session_id_of("me", b"0123456789")
+LOCK_SESSION = "/" + lock_session_id_of("me", b"0123456789")
 RULE = TrustRule("prod", "https://issuer", "waypost", (), Grants())
 CHECK = Check("c", "ttl", ttl_ms=1_000)
 
@@ -98,20 +106,20 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     ),
     Attach: (Attach(OWN, "a", 1, 1), {ANYTHING}),
     Detach: (Detach(OWN), {ANYTHING}),
-    PutNode: (PutNode(NodeEntry("n", "10.0.0.1")), {"operate *", "agent n"}),
-    DropNode: (DropNode("n"), {"operate *", "agent n"}),
+    PutNode: (PutNode(NodeEntry("n", "10.0.0.1")), {"operate */*", "agent n"}),
+    DropNode: (DropNode("n"), {"operate */*", "agent n"}),
     RemoveMachine: (RemoveMachine("orders"), {"agent orders"}),
-    FireEvent: (FireEvent("1", "deploy"), {"operate *"}),
-    PutKey: (PutKey("ci/a", b""), {"keys ci/a"}),
-    DropKey: (DropKey("ci/a"), {"keys ci/a"}),
-    ReadKey: (ReadKey("ci/a"), {"keys ci/a", "keys_read ci/a"}),
-    CheckKey: (CheckKey("ci/a"), {"keys ci/a", "keys_read ci/a"}),
+    FireEvent: (FireEvent("1", "/deploy"), {"operate *"}),
+    PutKey: (PutKey("/ci/a", b""), {"keys ci/a"}),
+    DropKey: (DropKey("/ci/a"), {"keys ci/a"}),
+    ReadKey: (ReadKey("/ci/a"), {"keys ci/a", "keys_read ci/a"}),
+    CheckKey: (CheckKey("/ci/a"), {"keys ci/a", "keys_read ci/a"}),
     OpenLockSession: (OpenLockSession(LOCK_SESSION, "", "", 0, "release", 0), {"keys ci/a"}),
     CloseLockSession: (CloseLockSession(LOCK_SESSION), {"keys ci/a"}),
-    Transact: (Transact([PutKey("ci/a", b""), ReadKey("ci/a")]), {"keys ci/a"}),
-    OnNode: (OnNode("set", NodeEntry("n", "10.0.0.1")), {"operate *"}),
-    OnService: (OnService("set", "n", ("o-1",), INSTANCE), {"operate *"}),
-    OnCheck: (OnCheck("set", "n", CHECK), {"operate *"}),
+    Transact: (Transact([PutKey("/ci/a", b""), ReadKey("/ci/a")]), {"keys ci/a"}),
+    OnNode: (OnNode("set", NodeEntry("n", "10.0.0.1")), {"operate */*"}),
+    OnService: (OnService("set", "n", ("o-1",), INSTANCE), {"operate */*"}),
+    OnCheck: (OnCheck("set", "n", CHECK), {"operate */*"}),
     # Only nodes write these commands.
     Suspect: (Suspect(OWN, Attachment(1)), set()),
     Expire: (Expire(OWN, Attachment(1)), set()),
@@ -179,7 +187,7 @@ def test_command_needs_its_grant_or_an_admin(kind: type[Any]) -> None:
     for grant in enough - {ANYTHING}:
         permission = grant.partition(" ")[0]
         assert may(identity(grant), command)
-        assert may(identity(f"{permission} *"), command)
+        assert may(identity(f"{permission} *", f"{permission} */*"), command)
 
 
 @pytest.mark.parametrize("kind", REQUEST_KINDS)
@@ -205,7 +213,8 @@ def test_native_request_needs_its_grant_or_an_admin(kind: int) -> None:
 
 
 def test_watching_all_services_requires_a_wildcard_grant() -> None:
-    assert may_request(identity("resolve *"), wire.WATCH, "")
+    assert may_request(identity("resolve */*"), wire.WATCH, "")
+    assert not may_request(identity("resolve *"), wire.WATCH, "")
     assert not may_request(identity("resolve orders"), wire.WATCH, "")
 
 
@@ -236,32 +245,65 @@ def test_anonymous_session_requires_a_register_grant() -> None:
 
 @given(st.binary(min_size=10, max_size=10), st.sampled_from(["you", "", "m"]))
 def test_lock_session_of_another_identity_is_denied(random: bytes, other: str) -> None:
-    known, own = lock_session_id_of("me", random), lock_session_id_of(other, random)
+    known, own = "/" + lock_session_id_of("me", random), "/" + lock_session_id_of(other, random)
     principal = identity("keys ci/*", name=other)
 
     for session in (known, "1", ""):
         assert not may(principal, CloseLockSession(session))
         assert not may(principal, Attach(f"holder:{session}", "a", 1, 1))
-    assert not may(principal, PutKey("ci/a", b"", acquire=known))
-    assert not may(principal, PutKey("ci/a", b"", release=known))
-    assert may(principal, PutKey("ci/a", b"", acquire=own))
+    assert not may(principal, PutKey("/ci/a", b"", acquire=known))
+    assert not may(principal, PutKey("/ci/a", b"", release=known))
+    assert may(principal, PutKey("/ci/a", b"", acquire=own))
     assert may(principal, CloseLockSession(own))
     assert may(identity("keys *", name=other), CloseLockSession(known))
 
 
 def test_all_parts_of_a_transaction_must_be_allowed() -> None:
-    both = Transact([PutKey("a", b""), PutKey("b", b"")])
+    both = Transact([PutKey("/a", b""), PutKey("/b", b"")])
 
     assert not may(identity("keys a"), both)
     assert may(identity("keys a", "keys b"), both)
 
 
 def test_dropping_a_prefix_needs_a_grant_for_all_its_keys() -> None:
-    below = DropKey("ci/", is_prefix=True)
+    below = DropKey("/ci/", is_prefix=True)
 
     assert not may(identity("keys ci/", "keys ci/a*"), below)
     assert may(identity("keys ci/*"), below)
     assert not may(identity("keys_read ci/*"), below)
+
+
+@pytest.mark.parametrize(
+    ("namespace", "pattern", "expected"),
+    [
+        ("", "*", "web web~fix"),
+        ("", "w*", "web web~fix"),
+        ("", "wa/*", "wa/web wa/db"),
+        ("wa", "*", "wa/web wa/db"),
+        ("wa", "/*", "web web~fix"),
+        ("wa", "/web", "web web~fix"),
+        ("wa", "*/web", "web web~fix wa/web wax/web"),
+        ("", "*/*", "web web~fix wa/web wa/db wax/web"),
+    ],
+)
+def test_pattern_leaves_its_namespace_only_explicitly(
+    namespace: str, pattern: str, expected: str
+) -> None:
+    grants = validate_grants(Grants(resolve=(pattern,), namespace=namespace))
+    services = "web", "web~fix", "wa/web", "wa/db", "wax/web"
+
+    assert [each for each in services if covers_service(grants.resolve, each)] == expected.split()
+
+
+@pytest.mark.parametrize("namespace", ["", "a"])
+@pytest.mark.parametrize("name", ["", "a", "/", "/a/b", "a/", "a/b", "ab/", "b/a/"])
+def test_key_grant_covers_one_namespace(namespace: str, name: str) -> None:
+    own, every = (Identity("me", Grants(keys=(p,), namespace=namespace), 1) for p in ("*", "*/*"))
+
+    for command in PutKey(name, b""), DropKey(name, is_prefix=True), ReadKey(name, is_prefix=True):
+        assert may(own, command) == name.startswith(f"{namespace}/")
+        assert may(every, command) == ("/" in name)
+    assert may(own, CloseLockSession("a/1")) == (namespace == "a")
 
 
 names = st.text("ab/*", max_size=4)

@@ -98,7 +98,7 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.ttl_ms_of": lambda v: v.catalog.ttl_ms_of(RECORD),
     "catalog.owner_may_register": lambda v: v.catalog.owner_may_register(RECORD, SECRET),
     "checks.own": lambda v: v.catalog.checks.own((SECRET, "i")),
-    "keys.find": lambda v: v.catalog.keys.find(SECRET),
+    "keys.find": lambda v: v.catalog.keys.find(f"/{SECRET}"),
 }
 """Members that raise ``Denied`` for a hidden name."""
 
@@ -174,10 +174,10 @@ async def registry_with_secrets() -> AsyncIterator[tuple[Features, ReadView]]:
     registry = NodeRegistry(node, sites=Sites(node, "a", [other]))
     features = build_features(registry, Dialer(), None)
     try:
-        await features.keys.put(PutKey(SECRET, b""))
-        await features.keys.fire(FireEvent("0" * 36, SECRET))
+        await features.keys.put(PutKey(f"/{SECRET}", b""))
+        await features.keys.fire(FireEvent("0" * 36, f"/{SECRET}"))
         await features.checks.put_node(NodeEntry(SECRET, "127.0.0.1"))
-        await features.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0, (), ()))
+        await features.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0), "")
         await registry.register(RECORD.instance, ttl_ms=0)
         await registry.write([Apply("git", {SECRET: DeclaredService(lanes=True)})])
         await registry.register(Instance(f"{SECRET}~a", "i", "127.0.0.1", 1), ttl_ms=0)
@@ -271,12 +271,12 @@ async def test_listeners_get_no_changes_of_hidden_services() -> None:
         assert SECRET not in repr(filtered)
 
 
-async def test_dns_lists_own_nodes_if_a_consul_service_is_hidden() -> None:
+async def test_dns_lists_own_nodes_instead_of_a_service_named_consul() -> None:
     async with registry_with_secrets() as (features, view):
         await features.registry.register(Instance("consul", SECRET, "127.0.0.1", 1), ttl_ms=0)
-        dns = CatalogView(view, "127.0.0.1:8300")
+        dns = CatalogView(features.registry.unfiltered, "127.0.0.1:8300")
 
-        assert not dns.hides("consul")
+        assert not dns.hides("consul", None)
         assert dns.service_revision("consul") is not None
         assert list(dns.service("consul") or ()) == [view.name]
 

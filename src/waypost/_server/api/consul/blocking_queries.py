@@ -29,9 +29,11 @@ from functools import partial
 from typing import Final, Protocol
 
 from waypost._client.rng import random
+from waypost._protocol.key_names import full_key
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.catalog.rows import Records
+from waypost._server.catalog.tables.events import UserEvent
 from waypost._server.registry.auth.principals import current_account
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
@@ -39,7 +41,7 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.scheduler import Wakeup, scheduler
 from waypost._server.tenants import SharedLimit
-from waypost.model import Record, Revision, ServiceName
+from waypost.model import Record, Revision, ServiceName, namespace_of
 
 TIMED: Final = 1 << 50
 """The lowest time-based index. Smaller indexes are catalog revisions.
@@ -391,7 +393,7 @@ class PrefixTopic:
     def watch(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` whenever a key under the prefix changes.
 
-        If no key has the prefix, watch the nearest prefix that does have keys instead.
+        If no key has the prefix, watch the nearest prefix in its namespace that does have keys.
         """
 
         def woken() -> None:
@@ -399,7 +401,8 @@ class PrefixTopic:
             wake()
 
         nearest = self._reads.catalog.keys.nearest(self._prefix)
-        return self._reads.key_waits.on_prefix(nearest, woken)
+        root = full_key("", namespace_of(self._prefix))
+        return self._reads.key_waits.on_prefix(max(nearest, root, key=len), woken)
 
 
 class LockSessionsTopic:
@@ -422,7 +425,7 @@ class LockSessionsTopic:
 
 
 class EventsTopic:
-    """A topic for recent events, optionally restricted to one event name."""
+    """A topic for the recent events of a namespace, optionally restricted to one event name."""
 
     __slots__ = ("_name", "_reads")
 
@@ -430,13 +433,14 @@ class EventsTopic:
         self._reads = reads
         self._name = name
 
+    def matches(self, event: UserEvent) -> bool:
+        return self._name in (event.name, full_key("", namespace_of(event.name)))
+
     def index(self) -> Revision:
         """Return the revision of the last matching event, or of the last event if none matches."""
         events = self._reads.catalog.events.latest
         latest = events[-1].revision if events else 0
-        return next(
-            (each.revision for each in reversed(events) if self._name in ("", each.name)), latest
-        )
+        return next((each.revision for each in reversed(events) if self.matches(each)), latest)
 
     def has_changed(self, since: Revision) -> bool:
         """Return True if a matching event may have been fired after ``since``.
@@ -447,7 +451,7 @@ class EventsTopic:
         events = self._reads.catalog.events.latest
         if len(events) == events.maxlen and events[0].revision > since:
             return True
-        return any(each.revision > since and self._name in ("", each.name) for each in events)
+        return any(each.revision > since and self.matches(each) for each in events)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         return self._reads.key_waits.on_events(wake)

@@ -13,6 +13,7 @@ import msgspec
 from waypost._protocol.commands import CheckCommand, Command, Sweep
 from waypost._protocol.health_checks import NodeName
 from waypost._protocol.ip import is_loopback
+from waypost._protocol.key_names import full_key
 from waypost._protocol.wire import Resolve
 from waypost._server.api.consul.blocking_queries import DigestTable, Topic
 from waypost._server.api.consul.bodies import decode
@@ -100,6 +101,10 @@ class Call(msgspec.Struct):
             features, features.registry, state, state.reads, rest, query, request,
             request.namespace, address, client.agent, is_local,
         )  # fmt: skip
+
+    def full_key(self, name: str) -> str:
+        """Return the full name of the client's key, prefix, lock session or event."""
+        return full_key(name, self.namespace.name)
 
     def lists(self, service: ServiceName) -> bool:
         """Return True if the client's lists of all services include a service."""

@@ -12,6 +12,7 @@ import uuid
 import msgspec
 
 from waypost._protocol.commands import FireEvent
+from waypost._protocol.key_names import short_key
 from waypost._server.api.consul.blocking_queries import EventsTopic
 from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.errors import ConsulError
@@ -41,7 +42,7 @@ async def fire(call: Call) -> BufferedResponse:
     query = call.query
     event = FireEvent(
         str(uuid.uuid4()),
-        call.rest,
+        call.full_key(call.rest),
         await call.content(),
         query.one("node"),
         query.one("service"),
@@ -53,16 +54,16 @@ async def fire(call: Call) -> BufferedResponse:
 
 async def listing(call: Call) -> Response:
     """List the recent events, optionally filtered by the ``name`` parameter."""
-    name = call.query.one("name")
-    index = await call.read(EventsTopic(call.reads, name))
-    events = [each for each in call.reads.catalog.events.latest if name in ("", each.name)]
+    topic = EventsTopic(call.reads, call.full_key(call.query.one("name")))
+    index = await call.read(topic)
+    events = list(filter(topic.matches, call.reads.catalog.events.latest))
     return await call.reply_shared(index, lambda: encode_array(_view(e, e.number) for e in events))
 
 
 def _view(event: UserEvent | FireEvent, number: int) -> EventView:
     return EventView(
         event.id,
-        event.name,
+        short_key(event.name),
         event.payload or None,
         event.node,
         event.service,

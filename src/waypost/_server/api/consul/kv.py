@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from waypost._protocol.commands import DropKey, PutKey
+from waypost._protocol.key_names import short_key
 from waypost._server.api.consul.blocking_queries import KeyTopic, PrefixTopic
 from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.errors import ConsulError
@@ -44,23 +45,23 @@ class PairView(msgspec.Struct, rename="pascal", omit_defaults=True, frozen=True)
 def pair_view(pair: Pair) -> PairView:
     return PairView(
         pair.lock_index,
-        pair.key,
+        short_key(pair.key),
         pair.flags,
         pair.value or None,
         pair.created,
         pair.revision,
-        pair.holder,
+        short_key(pair.holder),
     )
 
 
 async def get(call: Call) -> Response:
     """Read one key, all pairs under a prefix (``recurse``), or only their names (``keys``)."""
-    query, prefix = call.query, call.rest
+    query, prefix = call.query, call.full_key(call.rest)
     call.features.keys.note_read(prefix)
     if "keys" in query or "recurse" in query:
         index = await call.read(PrefixTopic(call.reads, prefix))
         build = partial(_names if "keys" in query else _pairs, call)
-        may_be_missing = bool(prefix) or "keys" not in query
+        may_be_missing = bool(call.rest) or "keys" not in query
         return await call.reply_shared(index, build, may_be_missing=may_be_missing)
     key = _key_of(call)
     index = await call.read(KeyTopic(call.reads, key))
@@ -91,8 +92,9 @@ async def put(call: Call) -> BufferedResponse:
             413,
             f"Request body({len(value)} bytes) too large, max size: {VALUE_BYTES_MAX} bytes",
         )
-    holder = query.one("acquire")
-    command = PutKey(key, value, flags, cas, holder, query.one("release"))
+    holder, former = query.one("acquire"), query.one("release")
+    acquire, release = holder and call.full_key(holder), former and call.full_key(former)
+    command = PutKey(key, value, flags, cas, acquire, release)
     try:
         revision, done = await call.features.keys.put(command)
     except UnknownLockSession:
@@ -107,7 +109,7 @@ async def delete(call: Call) -> BufferedResponse:
     call.check_datacenter()
     _check_conflict(query, "recurse", "cas")
     is_prefix = "recurse" in query
-    key = call.rest if is_prefix else _key_of(call)
+    key = call.full_key(call.rest) if is_prefix else _key_of(call)
     command = DropKey(key, is_prefix, _number(query, "cas", -1))
     revision, done = await call.features.keys.drop(command)
     await call.written(revision)
@@ -117,7 +119,7 @@ async def delete(call: Call) -> BufferedResponse:
 def _key_of(call: Call) -> str:
     if not call.rest:
         raise ConsulError(400, "Missing key name")
-    return call.rest
+    return call.full_key(call.rest)
 
 
 def _missing(call: Call, index: Revision) -> BufferedResponse:
@@ -125,7 +127,7 @@ def _missing(call: Call, index: Revision) -> BufferedResponse:
 
 
 async def _pair(call: Call) -> list[bytes]:
-    pair = call.reads.catalog.keys.find(call.rest)
+    pair = call.reads.catalog.keys.find(_key_of(call))
     return await encode_array([pair and pair_view(pair)])
 
 
@@ -139,8 +141,9 @@ async def _names(call: Call) -> list[bytes]:
     names: dict[str, None] = {}
     async for pair in cooperatively(_under(call)):
         if pair is not None:
-            end = pair.key.find(separator, len(call.rest)) if separator else -1
-            names[pair.key if end < 0 else pair.key[: end + len(separator)]] = None
+            key = short_key(pair.key)
+            end = key.find(separator, len(call.rest)) if separator else -1
+            names[key if end < 0 else key[: end + len(separator)]] = None
     return await encode_array(names)
 
 
@@ -149,7 +152,7 @@ def _under(call: Call) -> Iterator[Pair | None]:
 
     None is yielded at intervals, so that the caller can pause in a long run of hidden keys.
     """
-    for chunk in call.reads.catalog.keys.chunks_under(call.rest):
+    for chunk in call.reads.catalog.keys.chunks_under(call.full_key(call.rest)):
         yield from chunk
         yield None
 

@@ -11,6 +11,7 @@ import msgspec
 from waypost._protocol.commands import OpenLockSession
 from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._protocol.health_checks import ALIVE, agent_session
+from waypost._protocol.key_names import short_key
 from waypost._server.api.consul.agent import Agent
 from waypost._server.api.consul.blocking_queries import LockSessionsTopic
 from waypost._server.api.consul.bodies import decode, read_ns
@@ -22,6 +23,7 @@ from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
 from waypost._server.catalog.tables.lock_sessions import LockSession, split_check
 from waypost._server.runtime.chunking import sorted_cooperatively
 from waypost.errors import Invalid, UnknownLockSession
+from waypost.model import namespace_of
 
 _LOCK_DELAY_NS: Final = 15 * 10**9
 """Consul's default lock delay."""
@@ -76,7 +78,7 @@ class SessionView(msgspec.Struct, rename="pascal", frozen=True):
 def session_view(lock_session: LockSession) -> SessionView:
     checks = [ServiceCheckView(split_check(each)[1]) for each in lock_session.service_checks]
     return SessionView(
-        lock_session.id,
+        short_key(lock_session.id),
         lock_session.name,
         lock_session.node,
         lock_session.lock_delay_ms * 1_000_000,
@@ -122,11 +124,11 @@ async def create(call: Call) -> BufferedResponse:
             f"released if the machine died. {USE_AGENT}, or set a TTL.",
         )
     try:
-        revision, lock_session_id = await call.features.keys.open(opened)
+        revision, lock_session_id = await call.features.keys.open(opened, call.namespace.name)
     except Invalid as error:
         raise ConsulError(400 if error.field else 500, error.message) from None
     await call.written(revision)
-    return call.plain({"ID": lock_session_id})
+    return call.plain({"ID": short_key(lock_session_id)})
 
 
 async def destroy(call: Call) -> BufferedResponse:
@@ -143,7 +145,7 @@ async def renew(call: Call) -> BufferedResponse:
     try:
         lock_session = await call.features.keys.renew(lock_session_id)
     except UnknownLockSession:
-        raise ConsulError(404, f"Session id '{lock_session_id[:200]}' not found") from None
+        raise ConsulError(404, f"Session id '{call.rest[:200]}' not found") from None
     return call.plain([session_view(lock_session)])
 
 
@@ -168,7 +170,11 @@ async def listing(call: Call, node: str | None = None) -> Response:
 
     async def build() -> list[bytes]:
         lock_sessions = call.reads.catalog.lock_sessions.all()
-        chosen = [each for each in lock_sessions if node is None or each.node == node]
+        chosen = [
+            each
+            for each in lock_sessions
+            if node in (None, each.node) and namespace_of(each.id) == call.namespace.name
+        ]
         by_id = await sorted_cooperatively(chosen, attrgetter("id"))
         return await encode_array(map(session_view, by_id))
 
@@ -178,7 +184,7 @@ async def listing(call: Call, node: str | None = None) -> Response:
 def _id_of(call: Call) -> str:
     if not call.rest:
         raise ConsulError(400, "Missing session")
-    return call.rest
+    return call.full_key(call.rest)
 
 
 def _ttl_ms(text: str) -> int:

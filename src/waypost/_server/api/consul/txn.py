@@ -35,6 +35,7 @@ from waypost._protocol.health_checks import (
     validate_node,
     validate_node_name,
 )
+from waypost._protocol.key_names import full_key, short_key
 from waypost._server.api.consul.blocking_queries import CONSTANT
 from waypost._server.api.consul.bodies import (
     UINT64_MAX,
@@ -380,7 +381,7 @@ def _part(step: _Step, places: NodeAddresses, namespace: Namespace) -> Part | st
     if step is None:
         return "No operation was specified. Set one of KV, Node, Service or Check."
     return (
-        _key_operation(step)
+        _key_operation(step, namespace)
         if isinstance(step, _Kv)
         else _catalog_operation(step, places, namespace)
     )
@@ -395,19 +396,20 @@ def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
     return results
 
 
-def _key_operation(step: _Kv) -> KeyOperation | str:
+def _key_operation(step: _Kv, namespace: Namespace) -> KeyOperation | str:
     """Convert one entry of the request to a registry operation.
 
     If the entry is invalid, return an error message instead.
     """
-    key, index = step.key, step.index
-    if not key and step.verb not in ("delete-tree", "get-tree"):
+    key, index = full_key(step.key, namespace.name), step.index
+    session = step.session and full_key(step.session, namespace.name)
+    if not step.key and step.verb not in ("delete-tree", "get-tree"):
         return "Must provide key"
     if not (0 <= index <= UINT64_MAX and 0 <= step.flags <= UINT64_MAX):
         return "Index and Flags must be unsigned 64-bit integers."
     match step.verb:
         case "set" | "cas" | "lock" | "unlock":
-            return _put(step)
+            return _put(step, key, session)
         case "delete":
             return DropKey(key)
         case "delete-cas":
@@ -423,26 +425,26 @@ def _key_operation(step: _Kv) -> KeyOperation | str:
         case "check-index":
             return CheckKey(key, revision=index)
         case "check-session":
-            return CheckKey(key, holder=step.session)
+            return CheckKey(key, holder=session)
         case "check-not-exists":
             return CheckKey(key)
         case _:
             return f'unknown KV verb "{step.verb[:80]}"'
 
 
-def _put(step: _Kv) -> KeyOperation | str:
+def _put(step: _Kv, key: str, session: str) -> KeyOperation | str:
     value = _value(step)
     match step.verb:
         case "cas":
-            return PutKey(step.key, value, step.flags, cas=step.index)
+            return PutKey(key, value, step.flags, cas=step.index)
         case "lock" | "unlock":
             if not step.session:
                 return "missing session"
             if step.verb == "lock":
-                return PutKey(step.key, value, step.flags, acquire=step.session)
-            return PutKey(step.key, value, step.flags, release=step.session)
+                return PutKey(key, value, step.flags, acquire=session)
+            return PutKey(key, value, step.flags, release=session)
         case _:
-            return PutKey(step.key, value, step.flags)
+            return PutKey(key, value, step.flags)
 
 
 def _value(step: _Kv) -> bytes:
@@ -499,7 +501,7 @@ def _key_error(step: _Kv, miss: Miss) -> str:
         case "not-held":
             return f'failed to unlock key "{key}", lock isn\'t held, or is held by another session'
         case "unknown-holder":
-            return f'invalid session "{miss.found}"'
+            return f'invalid session "{step.session}"'
         case "exists":
             return f'key "{key}" exists'
         case "missing" if step.verb == "get":
@@ -514,8 +516,8 @@ def _key_error(step: _Kv, miss: Miss) -> str:
             )
         case "holder":
             return (
-                f'failed session check for key "{key}", current session "{miss.found}" != '
-                f'"{step.session}"'
+                f'failed session check for key "{key}", current session '
+                f'"{short_key(miss.found)}" != "{step.session}"'
             )
         case "too-large":
             return "The transaction reads more than 1 MiB. Split it into smaller transactions."

@@ -11,7 +11,10 @@ from waypost._protocol.host_port import split_host_port
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.dns.names import read_host
 from waypost._server.catalog.rows import Row, pack
+from waypost._server.registry.namespaces import DnsScope
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, own_records
+from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Record, is_lane, is_resolvable
@@ -24,19 +27,11 @@ The limit bounds the memory of an index that few queries use.
 
 
 class CatalogView:
-    """The catalog as seen by DNS clients."""
+    """The catalog for all DNS clients. Check a service with ``hides`` before reading it."""
 
     def __init__(self, reads: ReadView, address: str = "") -> None:
         """Create a view. ``address`` is this node's native API address."""
         self._address = address
-        self._look_at(reads)
-
-    def look_at(self, reads: ReadView) -> None:
-        """Switch to another read view, discarding all cached data."""
-        self.close()
-        self._look_at(reads)
-
-    def _look_at(self, reads: ReadView) -> None:
         self._reads = reads
         self._across = reads.across_sites()
         self._by_address = InstanceIndex(reads, _address_of)
@@ -65,58 +60,52 @@ class CatalogView:
     def service(self, name: str) -> Mapping[str, Record] | None:
         """Return a service's instances, keyed by id.
 
-        Return None if the service has no instances or is hidden from DNS clients.
+        Return None if the service has no instances.
         """
-        catalog = self._across.catalog
-        found = catalog.service(name) if catalog.shows(name) else None
-        return own_records(self._members()) if found is None and name == OWN_SERVICE else found
+        if name == OWN_SERVICE:  # Every client may see this name, so no provider may replace it.
+            return own_records(self._members())
+        return self._across.catalog.service(name)
 
     def rows(self, name: str) -> list[Row]:
         """Return the encoded instances of a service that ``service`` has returned."""
-        catalog = self._across.catalog
-        found = catalog.rows(name) if catalog.shows(name) else []
-        return found or list(map(pack, (self.service(name) or {}).values()))
+        if name == OWN_SERVICE:
+            return list(map(pack, own_records(self._members()).values()))
+        return self._across.catalog.rows(name)
 
     def routing(self, name: str) -> RoutingRule | None:
         """Return the routing rule of a service that ``service`` has returned."""
-        catalog = self._across.catalog
-        return catalog.routing(name) if catalog.shows(name) else None
+        return None if name == OWN_SERVICE else self._across.catalog.routing(name)
 
-    def hides(self, name: str) -> bool:
+    def hides(self, name: str, scope: DnsScope | None) -> bool:
         """Return True if DNS clients may not see the service."""
-        return name != OWN_SERVICE and not self._across.catalog.shows(name)
+        return name != OWN_SERVICE and not _seen(self._across, scope).shows(name)
 
     def awaits_site(self, name: str) -> bool:
         """Return True if the name cannot be resolved until a remote site has been copied."""
-        if name == OWN_SERVICE or not self._across.catalog.shows(name):
-            return False
-        return bool(self._across.missing_sites(name))
+        return name != OWN_SERVICE and bool(self._across.missing_sites(name))
 
     def awaits_providers(self, names: Collection[str]) -> bool:
         """Return True if the registry was just restored, and no name has a confirmed instance."""
         across = self._across
         if not across.restore.is_recent or OWN_SERVICE in names:
             return False
-        shown = list(filter(across.catalog.shows, names))
-        return bool(shown) and all(map(across.awaits_providers, shown))
+        return bool(names) and all(map(across.awaits_providers, names))
 
     def service_revision(self, name: str) -> int | None:
         """Return the revision of a service's latest change.
 
-        Return None if the service has no instances or is hidden from DNS clients.
+        Return None if the service has no instances.
         """
-        catalog = self._across.catalog
-        found = catalog.service_revision(name) if catalog.shows(name) else None
-        if found is None and name == OWN_SERVICE:
+        if name == OWN_SERVICE:
             members = self._members()
             if members != self._servers[1]:
                 # Synthetic revisions are negative, so that they never equal a real catalog
                 # revision.
                 self._servers = self._servers[0] - 1, members
             return self._servers[0]
-        return found
+        return self._across.catalog.service_revision(name)
 
-    def hosts_of_node(self, name: str) -> list[str]:
+    def hosts_of_node(self, name: str, scope: DnsScope | None) -> list[str]:
         """Return the addresses of a machine or cluster member, given its lowercase name.
 
         If the node was registered with an address, return that address. The addresses of the node's
@@ -125,7 +114,7 @@ class CatalogView:
         node.
         """
         reads = self._reads
-        written = self._registered_name(name)
+        written = self._registered_name(name, scope)
         if written:
             entry = reads.catalog.nodes.entries.get(written)
             if entry is not None and entry.address:
@@ -135,7 +124,7 @@ class CatalogView:
             for node, address in self._members().items()
             if node.lower() == name
         ]
-        nodes = reads.catalog.nodes
+        nodes = _seen(reads, scope).nodes
         keys = (key for key in nodes.each_on(written) if not is_lane(key[0]))
         ranks = {key: nodes.rank(written, key[0]) for key in keys}
         best = min(ranks.values(), default=0)
@@ -143,14 +132,14 @@ class CatalogView:
             {reads.record(*key).instance.host for key in ranks if ranks[key] == best}
         )
 
-    def meta_of_node(self, name: str) -> Mapping[str, str]:
+    def meta_of_node(self, name: str, scope: DnsScope | None) -> Mapping[str, str]:
         """Return the metadata of a node."""
-        entry = self._reads.catalog.nodes.entries.get(self._registered_name(name))
+        entry = self._reads.catalog.nodes.entries.get(self._registered_name(name, scope))
         if entry is None or not entry.meta:
             return OWN_META if any(name == each.lower() for each in self._members()) else {}
         return entry.meta
 
-    def nodes_at(self, address: bytes) -> list[str]:
+    def nodes_at(self, address: bytes, scope: DnsScope | None) -> list[str]:
         """Return the names of the machines and cluster members that have this address."""
         catalog, members = self._reads.catalog, self._members()
         state = catalog.nodes.revision, members
@@ -163,7 +152,8 @@ class CatalogView:
                 if isinstance(there, bytes):
                     found.setdefault(there, []).append(name)
             self._nodes = state, found
-        return self._nodes[1].get(address, [])
+        shown, names = _seen(self._reads, scope).nodes.entries, self._nodes[1].get(address, [])
+        return [name for name in names if name in members or name in shown]
 
     def services_at(self, address: bytes) -> list[str]:
         """Return the names of the services that have a usable instance at this address."""
@@ -183,9 +173,13 @@ class CatalogView:
             return {self._reads.name: self._address}
         return dict(servers)
 
-    def _registered_name(self, name: str) -> str:
+    def _registered_name(self, name: str, scope: DnsScope | None) -> str:
         """Return the node's name in its registered letter case, or "" if it is unknown."""
-        return next(iter(self._reads.catalog.nodes.spellings(name)), "")
+        return next(iter(_seen(self._reads, scope).nodes.spellings(name)), "")
+
+
+def _seen(reads: ReadView, scope: DnsScope | None) -> CatalogReader:
+    return reads.catalog if scope is None else FilteredCatalog(reads, scope.identity)
 
 
 def _address_of(record: Record) -> list[bytes]:

@@ -191,19 +191,13 @@ class DnsServer:
             own = read_host(self._known.advertised_host)
         return own if isinstance(own, bytes) and any(own) else None
 
-    def set_auth_mode(self, mode: AuthMode) -> None:
+    def set_auth_mode(self, _: AuthMode) -> None:
         """Apply the authentication mode to DNS answers.
 
         If authentication is enforced, answers only include the services that the ``dns`` identity
         may see. Call this method after every change to the mode or to an identity.
         """
-        whole = self._registry.unfiltered
-        seen = self._registry.anonymous_view(DNS) if mode == "enforced" else whole
-        # If the identity may see all services, use the faster unfiltered view. The filter would
-        # only hide health check details, which DNS never returns.
-        self._known.look_at(whole if seen.catalog.shows("") else seen)
-        identity = self._registry.node.catalog.identities.by_name.get(DNS)
-        self._scope = None if identity is None else scope_of_node(identity.grants)
+        self._scope = scope_of_node(self._registry.node.catalog.identities)
         self._replies.forget()
 
     async def stop(self) -> None:

@@ -64,7 +64,7 @@ from waypost._server.registry.namespaces import DnsScope, full_name
 from waypost._server.registry.reads.offers import offers_for, sample_of
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.runtime.chunking import Steps, at_once
-from waypost.model import Record, dotted_name, namespace_of
+from waypost.model import Record, dotted_name
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 """The maximum age of this node's data for which the node may still answer NXDOMAIN.
@@ -145,7 +145,7 @@ class ZoneData(Protocol):
         """Return True if the registry was just restored, and no name has a confirmed instance."""
         ...
 
-    def hides(self, name: str) -> bool:
+    def hides(self, name: str, scope: DnsScope | None) -> bool:
         """Return True if DNS must not reveal anything about a service, even whether it exists."""
         ...
 
@@ -153,15 +153,15 @@ class ZoneData(Protocol):
         """Return the revision of a service's latest change, or None if it has no instances."""
         ...
 
-    def hosts_of_node(self, name: str) -> list[str]:
+    def hosts_of_node(self, name: str, scope: DnsScope | None) -> list[str]:
         """Return the known addresses of a machine."""
         ...
 
-    def meta_of_node(self, name: str) -> Mapping[str, str]:
+    def meta_of_node(self, name: str, scope: DnsScope | None) -> Mapping[str, str]:
         """Return the metadata of a machine."""
         ...
 
-    def nodes_at(self, address: bytes) -> list[str]:
+    def nodes_at(self, address: bytes, scope: DnsScope | None) -> list[str]:
         """Return the names of the machines and cluster members that have this address."""
         ...
 
@@ -272,7 +272,7 @@ class Zone:
             case OfService(candidates):
                 return self._service(question, candidates, scope)
             case OfNode(name):
-                return self._node(question, name)
+                return self._node(question, name, scope)
             case OfAddress(address):
                 items = self._addresses(question, {address: 1.0}, self._settings.ttl_s)
                 return self._positive(question, items)
@@ -300,7 +300,8 @@ class Zone:
     ) -> ZoneAnswer | LargeAnswer:
         count = len(candidates)
         if scope is not None:
-            candidates = _within(scope, candidates)
+            full = (_with_full_name(each, scope) for each in candidates)
+            candidates = tuple(each for each in full if not self._known.hides(each.service, scope))
         names = tuple(candidate.service for candidate in candidates)
         if self._known.awaits_providers(names):
             return ZoneAnswer(SERVFAIL, is_ours=False)
@@ -309,7 +310,7 @@ class Zone:
             if registered is not None:
                 break
         else:
-            if len(names) < count or any(map(self._known.hides, names)):
+            if len(names) < count:
                 return ZoneAnswer(REFUSED, is_ours=False)
             return self._negative(question, NXDOMAIN, services=names)
         steps = self._instances(question, candidate, names)
@@ -469,8 +470,8 @@ class Zone:
         numbers = (serial, _REFRESH_S, _RETRY_S, _EXPIRE_S, ttl_s)
         return write_soa(owner, ttl_s, b"\x02ns" + owner, b"\x0ahostmaster" + owner, numbers)
 
-    def _node(self, question: Question, name: str) -> ZoneAnswer:
-        hosts = map(read_host, self._known.hosts_of_node(name))
+    def _node(self, question: Question, name: str, scope: DnsScope | None) -> ZoneAnswer:
+        hosts = map(read_host, self._known.hosts_of_node(name, scope))
         shares = {host: 1.0 for host in hosts if isinstance(host, bytes)}
         if not shares:
             return self._negative(question, NXDOMAIN, depends_on_all=True)
@@ -478,7 +479,7 @@ class Zone:
         items = self._addresses(question, shares, ttl_s)
         texts = [
             write_record(TO_QUESTION, TXT, ttl_s, write_texts(f"{key}={value}".encode()))
-            for key, value in self._known.meta_of_node(name).items()
+            for key, value in self._known.meta_of_node(name, scope).items()
         ]
         if question.kind in (TXT, ANY):
             items += tuple(map(DnsRecord, texts))
@@ -493,10 +494,13 @@ class Zone:
 
         Return None if the address is unknown, so that the query can be forwarded.
         """
-        names = [self.names.written(f"{node}.node") for node in self._known.nodes_at(address)] or [
+        names = [
+            self.names.written(f"{node}.node") for node in self._known.nodes_at(address, scope)
+        ] or [
             self.names.written(dotted_name(service) if "/" in service else f"{service}.service")
             for service in self._known.services_at(address)
-            if scope is None or (namespace_of(service) and scope.includes(service))
+            if not self._known.hides(service, scope)
+            and (scope is None or full_name(service, scope.namespace) == service)
         ]
         if not any(names):
             return None
@@ -510,15 +514,10 @@ class Zone:
         return self._positive(question, items, depends_on_all=True)
 
 
-def _within(scope: DnsScope, candidates: tuple[Candidate, ...]) -> tuple[Candidate, ...]:
-    """Return the candidates that a scope includes, with their full names."""
-    found: list[Candidate] = []
-    for candidate in candidates:
-        if candidate.service == OWN_SERVICE:
-            found.append(candidate)
-        elif scope.includes(service := full_name(candidate.service, scope.namespace)):
-            found.append(Candidate(service, candidate.tag))
-    return tuple(found)
+def _with_full_name(candidate: Candidate, scope: DnsScope) -> Candidate:
+    if candidate.service == OWN_SERVICE:
+        return candidate
+    return Candidate(full_name(candidate.service, scope.namespace), candidate.tag)
 
 
 def _share(record: Record) -> float:

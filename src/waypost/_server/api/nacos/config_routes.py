@@ -11,12 +11,14 @@ from urllib.parse import quote
 
 import msgspec
 
+from waypost._protocol.key_names import full_key
 from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._server.api.http_server.app import compacted, response_of
 from waypost._server.api.http_server.disconnects import run_until_disconnect
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.nacos import configs
 from waypost._server.api.nacos.catalog_view import page_fields, page_of
+from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.api.nacos.parameters import NacosParameters
 from waypost._server.api.nacos.payloads import (
     ConfigId,
@@ -28,7 +30,7 @@ from waypost._server.api.nacos.payloads import (
 )
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.features.container import Features
-from waypost._server.interop.nacos.names import PUBLIC
+from waypost._server.interop.nacos.names import PUBLIC, waypost_namespace
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
@@ -122,8 +124,10 @@ class ConfigRoutes:
 
     async def listen(self, given: NacosParameters) -> object:
         """Wait until a configuration differs from the client's copy, and name those that do."""
-        known = {configs.key_of(each): each async for each in cooperatively(_listened(given))}
         principal, request = PRINCIPAL.get(), given.request
+        known = {
+            configs.key_of(each, principal): each async for each in cooperatively(_listened(given))
+        }
         reads, woken = self._registry.view(principal), asyncio.Event()
         changed: list[KnownConfig] = []
 
@@ -155,13 +159,13 @@ class ConfigRoutes:
                 await run_until_disconnect(wait(), request, asyncio.sleep(wait_s))
         return "".join([_line_of(config) async for config in cooperatively(changed)])
 
-    async def stored(self) -> list[tuple[ConfigId, Pair]]:
-        """Return all configurations that the principal may read."""
+    async def stored(self, prefix: str = "") -> list[tuple[ConfigId, Pair]]:
+        """Return the configurations under a key prefix that the principal may read."""
         reads = self._registry.view(PRINCIPAL.get())
         reads.admit("list")
         return [
             (config, pair)
-            async for chunk in cooperatively(reads.catalog.keys.chunks_under(configs.PREFIX))
+            async for chunk in cooperatively(reads.catalog.keys.chunks_under(prefix))
             async for pair in cooperatively(chunk)
             if (config := configs.config_of(pair.key))
         ]
@@ -173,6 +177,8 @@ class ConfigRoutes:
                 "Waypost cannot search by application, tag or content. Search by group and dataId."
             )
         wanted = _config_of(given)
+        tenant = namespace_for(wanted.tenant, PRINCIPAL.get())
+        prefix = full_key("nacos/", waypost_namespace(tenant))
 
         def matches(text: str | None, pattern: str | None) -> bool:
             if not pattern or given.search != "blur":
@@ -181,8 +187,8 @@ class ConfigRoutes:
 
         found = [
             (config, pair)
-            async for config, pair in cooperatively(await self.stored())
-            if config.tenant == (wanted.tenant or PUBLIC)
+            async for config, pair in cooperatively(await self.stored(prefix))
+            if config.tenant == tenant
             and matches(config.group, wanted.group)
             and matches(config.data_id, wanted.data_id)
         ]

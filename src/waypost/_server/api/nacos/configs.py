@@ -1,4 +1,4 @@
-"""Store Nacos configurations in the key-value store under ``nacos/NAMESPACE/GROUP/DATA-ID``.
+"""Store Nacos configurations as the keys ``nacos/public/GROUP/DATA-ID`` of their namespaces.
 
 The key's value is the content, and its flags identify the format. Nacos identifies a version of a
 configuration by the MD5 hash of its content.
@@ -9,14 +9,14 @@ from typing import Final
 from urllib.parse import unquote
 
 from waypost._protocol.commands import DropKey, PutKey
+from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.api.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.features.container import Features
-from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, read_part
+from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, config_key, read_part
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
 from waypost.errors import Invalid, Rejected
 
-PREFIX: Final = "nacos/"
 _FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
 """The content formats. A key's flags field stores an index into this tuple.
 
@@ -25,20 +25,22 @@ The indexes are persisted, so new formats must be added at the end.
 _NOT_SERVED: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
 
 
-def key_of(config: ConfigId) -> str:
-    parts = (
-        read_part("tenant", config.tenant or PUBLIC, 64),
+def key_of(config: ConfigId, principal: Principal | None) -> str:
+    return config_key(
+        read_part("tenant", namespace_for(config.tenant, principal), 64),
         read_part("group", config.group or DEFAULT_GROUP, 128),
         read_part("dataId", config.data_id, 256),
     )
-    return PREFIX + "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
 
 
 def config_of(key: str) -> ConfigId | None:
-    """Return the configuration that a key under ``PREFIX`` stores, or None if it stores none."""
-    match [unquote(part) for part in key.split("/", 4)]:
-        case [_, tenant, group, data_id] if tenant and group and data_id:
-            return ConfigId(tenant=tenant, group=group, data_id=data_id)
+    """Return the configuration that a full key stores, or None if it stores none."""
+    match [unquote(part) for part in key.split("/", 5)]:
+        case [namespace, "nacos", tenant, group, data_id] if tenant and group and data_id:
+            tenant = namespace if namespace and tenant == PUBLIC else tenant
+            # A Consul client can write a key that names the tenant of another namespace.
+            is_own = key == config_key(tenant, group, data_id)
+            return ConfigId(tenant=tenant, group=group, data_id=data_id) if is_own else None
         case _:
             return None
 
@@ -49,7 +51,7 @@ def md5_of(pair: Pair | None) -> str:
 
 def query(features: Features, config: ConfigId, principal: Principal | None) -> dict[str, object]:
     """Read a configuration and return the fields of a ``ConfigQueryResponse``."""
-    pair = features.registry.view(principal).catalog.keys.find(key_of(config))
+    pair = features.registry.view(principal).catalog.keys.find(key_of(config, principal))
     if pair is None:
         raise NoConfig("config data not exist")
     features.keys.note_read(pair.key, principal)
@@ -69,7 +71,7 @@ def fields_of(pair: Pair) -> dict[str, object]:
 
 
 async def publish(features: Features, request: ConfigPublishRequest) -> None:
-    key, additions = key_of(request), request.addition_map or {}
+    key, additions = key_of(request, PRINCIPAL.get()), request.addition_map or {}
     require(PutKey(key, b""))
     for field in _NOT_SERVED:
         if additions.get(field):
@@ -96,7 +98,7 @@ async def publish(features: Features, request: ConfigPublishRequest) -> None:
 
 
 async def remove(features: Features, config: ConfigId) -> None:
-    await features.keys.drop(DropKey(key_of(config)))
+    await features.keys.drop(DropKey(key_of(config, PRINCIPAL.get())))
 
 
 def _content(pair: Pair) -> str:

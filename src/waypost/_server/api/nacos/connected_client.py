@@ -521,13 +521,12 @@ class ConnectedClient(GrpcConnection):
         async for known in cooperatively(request.config_listen_contexts or ()):
             if (client := self._subscriber) is None:
                 break
+            key = configs.key_of(known, principal)
             if not request.listen:
-                client.unsubscribe(configs.key_of(known))
+                client.unsubscribe(key)
                 continue
-            pair = reads.catalog.keys.find(configs.key_of(known))
-            client.subscribe(
-                configs.key_of(known), ConfigSubscription(client, principal, reads, known)
-            )
+            pair = reads.catalog.keys.find(key)
+            client.subscribe(key, ConfigSubscription(client, principal, reads, known))
             if configs.md5_of(pair) != (known.md5 or ""):
                 changed.append(known.as_sent())
         return changed

@@ -5,7 +5,7 @@ from waypost._server.registry.auth.principals import Principal, identity_namespa
 
 
 def namespace_for(requested: str | None, principal: Principal | None) -> str:
-    """Return the namespace of a naming request. Clients send "public" if none is configured."""
+    """Return the namespace of a request. Clients send "public" if none is configured."""
     if requested and requested != PUBLIC:
         return requested
     return identity_namespace(principal) or PUBLIC

@@ -159,7 +159,7 @@ class ConfigSubscription(PushSubscription):
     def __init__(
         self, client: "Subscriber", principal: Principal | None, reads: ReadView, config: ConfigId
     ) -> None:
-        self._key = key_of(config)
+        self._key = key_of(config, principal)
         super().__init__(client, principal, 3 * len(self._key.encode()))
         self._reads = reads
         self._fields = config.as_sent()

@@ -420,7 +420,7 @@ class RequestHandler:
         else:
             query = _bounded(wire.decode_agent_query(body))
             self._require(kind, RUN_AGENT, query.name)
-            scope = scope_of_agent(query.namespace, self._principal)
+            scope = scope_of_agent(self._node.catalog.identities, query.namespace, self._principal)
             answer = partial(self._agent_apis.answer_dns, query, self._client_address, scope)
             self._respond_to_anyone(frame_id, answer, body)
 

@@ -13,7 +13,7 @@ from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
-from waypost._server.catalog.permissions import denied, may_request
+from waypost._server.catalog.permissions import denied, may_request, may_see_namespace
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.limits import Usage
@@ -272,7 +272,7 @@ class NativeWatches:
         service = watch.service if watch.service == ALL else validate_service(watch.service)
         limited = principal if principal is not None and principal.is_limited else None
         self._was_limited = limited is not None
-        is_partial = watch.partial and service == ALL
+        is_partial = service == ALL and (watch.partial or _sees_own_namespace(limited))
         if not is_partial:
             _require_watching(reads, principal, service)
         self._node.admit("watch")
@@ -394,6 +394,11 @@ def _require_sites(reads: ReadView, name: str, watch: wire.Watch) -> None:
     """Raise ``MissingSites`` if the first snapshot would lack the instances of a missing site."""
     if watch.holds_other_sites or reads.catalog.service(name) is None:
         reads.require_sites(name, ages_ms=watch.site_ages_ms)
+
+
+def _sees_own_namespace(principal: Principal | None) -> bool:
+    grants = Grants() if principal is None else principal.identity.grants
+    return may_see_namespace(grants, grants.namespace)
 
 
 def _require_watching(reads: ReadView, principal: Principal | None, name: str) -> None:

@@ -15,6 +15,7 @@ from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, P
 from waypost._protocol.diagnostics import Failure, ServiceDetails
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, instance_view
+from waypost._protocol.key_names import full_key, short_key
 from waypost._protocol.overrides import REASON_CHARS_MAX
 from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
@@ -33,7 +34,7 @@ from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.errors import Invalid, Rejected
-from waypost.model import Query, Revision, lane_name
+from waypost.model import Query, Revision, lane_name, validate_namespace
 from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
@@ -337,30 +338,34 @@ async def drop_override(call: Call) -> Response:
     return await put_override(call, OverrideBody())
 
 
+def _full_key(call: Call, name: str) -> str:
+    namespace = (_namespace(call) or call.request.namespace.name).removeprefix("/")
+    return full_key(name, namespace and validate_namespace(namespace))
+
+
 async def list_keys(call: Call) -> Response:
-    catalog, prefix = call.reads.catalog, call.query.one("prefix")
+    catalog, prefix = call.reads.catalog, _full_key(call, call.query.one("prefix"))
     call.features.keys.note_read(prefix)
     after, limit, views = call.query.one("after"), _limit(call), list[KeyView]()
     async for chunk in cooperatively(catalog.keys.chunks_under(prefix)):
-        for pair in (each for each in chunk if each.key > after):
+        for pair in (each for each in chunk if short_key(each.key) > after):
             if len(views) == limit:
                 return json_response(KeysResponse(views, has_more=True))
             text = pair.value[:VALUE_BYTES_SHOWN].decode(errors="replace")
             value = text if text.encode() == pair.value else None
-            views.append(KeyView(pair.key, value, len(pair.value), pair.revision, pair.holder))
+            key, holder = short_key(pair.key), short_key(pair.holder)
+            views.append(KeyView(key, value, len(pair.value), pair.revision, holder))
     return json_response(KeysResponse(views, has_more=False))
 
 
 async def change_key(call: Call, body: KeyBody) -> Response:
-    keys = call.features.keys
+    keys, key = call.features.keys, _full_key(call, body.key)
     if body.value is None:
-        revision, is_done = await keys.drop(DropKey(body.key, cas=body.revision))
+        revision, is_done = await keys.drop(DropKey(key, cas=body.revision))
     else:
-        before = call.reads.catalog.keys.find(body.key)
+        before = call.reads.catalog.keys.find(key)
         flags = 0 if before is None else before.flags
-        revision, is_done = await keys.put(
-            PutKey(body.key, body.value.encode(), flags, body.revision)
-        )
+        revision, is_done = await keys.put(PutKey(key, body.value.encode(), flags, body.revision))
     if not is_done:
         raise Rejected(
             f"The key {body.key!r} has changed since it was read. Read it again and retry."

@@ -76,6 +76,9 @@ _HEALTH: Final = Parameter(
 )
 _SITE: Final = Parameter("site", "Only include results from this site, which may be a remote site.")
 _LIMIT: Final = Parameter("limit", "The approximate maximum number of results.", _REVISION)
+_KEY_NAMESPACE: Final = Parameter(
+    "namespace", "The namespace of the keys, or `/` for none. The default is that of the token."
+)
 _IN_NAMESPACE: Final = Parameter(
     "namespace", "Only include the services of this namespace, or with `/` those that have none."
 )
@@ -269,6 +272,7 @@ _CONSOLE_OPERATIONS: Final = (
         console.KeysResponse,
         Parameter("prefix", "Only include keys with this prefix."),
         Parameter("after", "Only include keys that sort after this key."),
+        _KEY_NAMESPACE,
         _LIMIT,
     ),
     Operation(
@@ -277,6 +281,7 @@ _CONSOLE_OPERATIONS: Final = (
         handler=console.change_key,
         summary="Set or delete a key if its revision matches",
         access=Access.KEYS,
+        parameters=(_KEY_NAMESPACE,),
         body=console.KeyBody,
         responses={200: Done},
     ),

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.key_names import full_key
 from waypost._protocol.name_caches import name_cache
 from waypost.errors import Invalid
 from waypost.model import (
@@ -127,17 +128,27 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
         plain, services = own.plain and in_lane(own.plain), tuple(map(in_lane, own.services))
         return NacosName(namespace, group, name, digest, plain, in_lane(own.hashed), services)
     prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
-    if _LABEL.fullmatch(namespace):
-        hashed = f"{prefix}{_stem(name)}-{digest}"
-    # The namespace is not a valid DNS label, so use its hash as the prefix. Without a prefix, the
-    # service would be accessible to clients that have permission for the public namespace.
-    else:
-        hashed = f"{_stem(namespace)}-{_digest(namespace)}/{_stem(name)}-{digest}"
+    hashed = f"{waypost_namespace(namespace)}/{_stem(name)}-{digest}".removeprefix("/")
     if group != DEFAULT_GROUP:
         return NacosName(namespace, group, name, digest, "", hashed, (hashed,))
     literal = validate_service(prefix + name)
     plain = literal if _LABEL.fullmatch(namespace) and _DNS_NAME.fullmatch(name) else ""
     return NacosName(namespace, group, name, digest, plain, hashed, (literal, hashed))
+
+
+def waypost_namespace(namespace: str) -> str:
+    """Return the namespace that has the services and configurations of a Nacos namespace."""
+    if not _LABEL.fullmatch(namespace):
+        return f"{_stem(namespace)}-{_digest(namespace)}"
+    return "" if namespace == PUBLIC else namespace.lower()
+
+
+def config_key(tenant: str, group: str, data_id: str) -> str:
+    """Return the full key of a configuration, or the prefix of a group if ``data_id`` is empty."""
+    namespace = waypost_namespace(tenant)
+    # The same grants must work in every environment, so the key does not repeat its namespace.
+    parts = "nacos", PUBLIC if tenant == namespace else tenant, group, data_id
+    return full_key("/".join(p.replace("%", "%25").replace("/", "%2F") for p in parts), namespace)
 
 
 def _stem(text: str) -> str:

@@ -148,10 +148,6 @@ class NodeRegistry:
         """Return a view of this site filtered by a principal's grants, or unfiltered for None."""
         return view_for(self.unfiltered, principal)
 
-    def anonymous_view(self, identity: str) -> ReadView:
-        """Return the view of an identity that needs no token, such as ``dns``."""
-        return self.view(Principal(self.node.writes, b"", identity))
-
     def visible(self) -> ReadView:
         """Return the read view for the current principal.
 

@@ -17,8 +17,9 @@ from waypost._protocol import wire
 from waypost._protocol.commands import CloseLockSession, Deregister, DropNode, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import AuthMode, Identity
+from waypost._protocol.key_names import quoted_key
 from waypost._protocol.routing import RoutingRule
-from waypost._server.catalog.permissions import denied, may, may_request
+from waypost._server.catalog.permissions import denied, may, may_request, may_see_namespace
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.checks import States
 from waypost._server.catalog.tables.events import EventLog
@@ -49,6 +50,8 @@ class FilteredCatalog:
         self.identity = identity
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
+        self._shows_own = may_see_namespace(identity.grants, identity.grants.namespace)
+        self._shows_unnamed = may_see_namespace(identity.grants, "")
         self._last_shown: ServiceName | None = None
         """The last service name that passed the permission check.
 
@@ -95,7 +98,9 @@ class FilteredCatalog:
 
     @property
     def events(self) -> EventLog:
-        return self._whole.events if may(self.identity, FireEvent("", "")) else EventLog()
+        shown, events = EventLog(), self._whole.events.latest
+        shown.latest.extend(each for each in events if may(self.identity, FireEvent("", each.name)))
+        return shown
 
     @property
     def history(self) -> "_FilteredHistory":
@@ -104,6 +109,11 @@ class FilteredCatalog:
     def shows(self, name: ServiceName) -> bool:
         if self._shows_all or name == self._last_shown:
             return True
+        if not name:
+            return False
+        if self._shows_unnamed and "/" not in name:  # The usual grant is '*'.
+            self._last_shown = name
+            return True
         if self.spans_sites:
             may_resolve = partial(may_request, self.identity, wire.RESOLVE)
             return any(map(may_resolve, self._whole.granted_as(name)))
@@ -111,6 +121,15 @@ class FilteredCatalog:
             return False
         self._last_shown = name
         return True
+
+    def shows_node(self, name: NodeName) -> bool:
+        """Return True if the identity may see an instance on a node.
+
+        A node without instances is in no namespace, so the grant ``*`` of any namespace shows it.
+        """
+        if self._shows_all or self.nodes.has_any(name):
+            return True
+        return self._shows_own and not self._whole.nodes.has_any(name)
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
         self.require(name)
@@ -143,7 +162,10 @@ class FilteredCatalog:
 
     def service_names(self) -> list[ServiceName]:
         names = self._whole.service_names()
-        return names if self._shows_all else [name for name in names if self.shows(name)]
+        if self._shows_all:
+            return names
+        # A call for each of 20,000 names would stall the event loop.
+        return [n for n in names if (self._shows_unnamed and "/" not in n) or self.shows(n)]
 
     def lanes(self, name: ServiceName) -> tuple[str, ...]:
         self.require(name)
@@ -202,10 +224,7 @@ class _FilteredServices:
 
 
 class _FilteredNodes:
-    """A node table that contains only the nodes with an instance that the identity may see.
-
-    An identity that may see all services also sees all nodes.
-    """
+    """A node table that contains only the nodes and instances that the identity may see."""
 
     def __init__(self, whole: NodeReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
@@ -214,12 +233,10 @@ class _FilteredNodes:
 
     @property
     def entries(self) -> Mapping[NodeName, NodeEntry]:
-        entries = self._whole.entries
-        return entries if self._catalog.shows("") else _SomeEntries(entries, self.has_any)
+        return _SomeEntries(self._whole.entries, self._catalog.shows_node)
 
     def spellings(self, folded: NodeName) -> list[NodeName]:
-        names = self._whole.spellings(folded)
-        return names if self._catalog.shows("") else [each for each in names if self.has_any(each)]
+        return list(filter(self._catalog.shows_node, self._whole.spellings(folded)))
 
     def rank(self, name: NodeName, service: ServiceName) -> int:
         return self._whole.rank(name, service)
@@ -267,9 +284,7 @@ class _FilteredChecks:
 
     @property
     def nodes(self) -> dict[NodeName, States]:
-        found = self._whole.nodes
-        each_on = self._catalog.nodes.each_on
-        shown = found if self._catalog.shows("") else (name for name in found if any(each_on(name)))
+        shown = filter(self._catalog.shows_node, self._whole.nodes)
         return {name: self.of_node(name) for name in shown}
 
     def own(self, key: InstanceKey) -> States:
@@ -313,7 +328,7 @@ class _FilteredKeys:
 
     def find(self, key: str) -> Pair | None:
         if not may(self._identity, ReadKey(key)):
-            raise denied(self._identity, f"read the key {key[:200]!r}")
+            raise denied(self._identity, f"read the key {quoted_key(key)}")
         return self._whole.find(key)
 
     def under(self, prefix: str) -> Iterator[Pair]:

@@ -30,6 +30,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.offers import Offers
 from waypost._protocol.routing import RoutingRule
+from waypost._server.interop.nacos.names import config_key
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.sync.backend import TIMEOUT_S, Backend
 from waypost._server.sync.entries import MARK, BackendEntry
@@ -207,7 +208,7 @@ class WaypostBackend(Backend):
         return copy
 
     async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
-        prefix = f"nacos/{namespace}/mapping/"
+        prefix = config_key(namespace, "mapping", "")
         request = wire.encode(wire.Inspect("keys", prefix=prefix))
         async with asyncio.timeout(TIMEOUT_S):
             body = wire.decode_bytes(await self._connection.request(wire.INSPECT, request))

@@ -77,7 +77,7 @@ async def test_evicted_event_still_ends_a_blocking_query(
     index = int((await server.request("/v1/event/list?name=a")).headers["x-consul-index"])
     await fire(server, "a")
     await server.registry.write(
-        [FireEvent(str(n), "b", b"", "", "", "") for n in range(EVENTS_MAX)]
+        [FireEvent(str(n), "/b", b"", "", "", "") for n in range(EVENTS_MAX)]
     )
 
     response = await server.request(f"/v1/event/list?name=a&index={index}&wait=10m")

@@ -164,7 +164,7 @@ async def test_renewal_writes_nothing_to_the_log(server: LocalServer) -> None:
     one = await create(server, TTL="10s")
     revision = server.registry.unfiltered.revision
     node = server.node
-    lease = node.sessions.find(session_of(one))
+    lease = node.sessions.find(session_of(f"/{one}"))
     assert lease is not None
     last_contact_ns = lease.last_contact_ns
 
@@ -182,7 +182,7 @@ async def test_unrenewed_session_ends_after_twice_its_ttl(
     node = server.node
     one = await create(server, TTL="10s", LockDelay="0s")
     await server.request(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
-    lease = node.sessions.find(session_of(one))
+    lease = node.sessions.find(session_of(f"/{one}"))
     assert lease is not None
 
     node.sessions.tick(lease.last_contact_ns + 19_900_000_000)
@@ -191,7 +191,9 @@ async def test_unrenewed_session_ends_after_twice_its_ttl(
     node.sessions.tick(lease.last_contact_ns + 19_900_000_000)
     assert await info(server, one)
     node.sessions.tick(lease.last_contact_ns + 20_000_000_001)
-    await wait_until(lambda: not node.catalog.lock_sessions.find(one), "the session has ended")
+    await wait_until(
+        lambda: not node.catalog.lock_sessions.find(f"/{one}"), "the session has ended"
+    )
     assert (await server.request(f"/v1/session/info/{one}")).json() == []
 
     assert "Session" not in (await server.request("/v1/kv/lock")).json()[0]
@@ -202,13 +204,13 @@ async def test_renewal_saves_an_expiring_session(
     server: LocalServer,
 ) -> None:
     one = await create(server, TTL="10s")
-    lease = server.node.sessions.find(session_of(one))
+    lease = server.node.sessions.find(session_of(f"/{one}"))
     assert lease is not None
     lease.is_expiring = True  # Its Expire command is proposed but not applied yet.
 
     await server.request(f"/v1/session/renew/{one}", method="PUT")
 
-    renewed = server.node.sessions.find(session_of(one))
+    renewed = server.node.sessions.find(session_of(f"/{one}"))
     assert renewed is not None
     assert renewed.attachment > lease.attachment
     assert not renewed.is_expiring

@@ -107,7 +107,7 @@ async def test_each_namespace_has_its_own_server_of_a_name(scenario: Scenario) -
     tokens = {"": TOKENS["ann"]}
     for name in "staging", "prod":
         tokens[name] = await allow(
-            scenario.server, name, namespace=name, register=("*",), resolve=("/*",)
+            scenario.server, name, namespace=name, register=("*",), resolve=("*/*",)
         )
         headers.update(bearer(tokens[name]))
         replica = await scenario.add(f"{name}/clock", name="com.example/clock", version="9")

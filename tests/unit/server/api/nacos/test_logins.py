@@ -229,7 +229,7 @@ async def test_token_hash_alone_cannot_forge_a_login_token(nacos: NacosHarness):
 
 @pytest.mark.parametrize("is_secured", [True])
 async def test_grant_is_confined_to_a_namespace_with_underscores(nacos: NacosHarness):
-    peer = await logged_in(nacos, "shop", register=("shop*", "prod-1-*"))
+    peer = await logged_in(nacos, "shop", register=("shop*", "prod-1-7973e20c/*"))
     for namespace, status in (("prod_1", 200), ("prod_2", 403)):
         params = SHOP | {"namespaceId": namespace, "accessToken": peer.token}
         await nacos.http("POST /v1/ns/instance", status, **params)

@@ -135,11 +135,11 @@ async def test_audit_pages_continue_where_the_last_one_ended(tmp_path: Path) -> 
         await server.features.identities.handle(allow)
         PRINCIPAL.set(principal_of(server.node, token))
         for name in "abcde":
-            await server.features.keys.put(PutKey(name, b""))
+            await server.features.keys.put(PutKey(f"/{name}", b""))
 
         lines = (await server.request("/api/v1/audit?limit=2&offset=1")).json()["lines"]
 
-        assert [line["did"][0]["key"] for line in lines] == ["d", "c"]
+        assert [line["did"][0]["key"] for line in lines] == ["/d", "/c"]
         await server.request("/api/v1/audit?offset=10001", 400)
 
 

@@ -10,9 +10,13 @@ export const splitLane = (name) => name.match(/^(.+)~([a-z0-9](?:[a-z0-9-]{0,61}
 
 const covers = (patterns, name) =>
   patterns.some((each) => each === name || (each.endsWith("*") && name.startsWith(each.slice(0, -1))));
-// The rule matches _protocol/identities.py.
+// These rules match _protocol/identities.py. A full name is "NAMESPACE/NAME", or "/NAME" without a namespace.
+const coversFull = (patterns, name) => covers(patterns.map((each) => each.replace(/^\*(?=\/)/, () => name.split("/")[0])), name);
+const fullService = (name) => (name.includes("/") ? name : `/${name}`);
 const coversService = (patterns, name) =>
-  [name, splitLane(name)[0]].some((each) => covers(patterns, each) || covers(patterns, `/${each}`));
+  [name, splitLane(name)[0]].some((each) => coversFull(patterns.map(fullService), fullService(each)));
+const coversKey = ({ keys, namespace }, key) =>
+  coversFull(keys.map((each) => (each.startsWith("*/") ? each : `${namespace}/${each}`)), `${keyNamespace()}/${key}`);
 const isAdmin = () => !session.grants || session.grants.admin;
 
 /** The user's permissions, for hiding controls. The node still checks every request. */
@@ -28,7 +32,7 @@ export const may = {
   viewAll: () => isAdmin() || session.grants.viewer,
   readKeys: () => may.writeKeys() || session.grants.keys_read.length > 0,
   /** Write the given key, or any key at all if none is given. */
-  writeKeys: (key) => isAdmin() || (key ? covers(session.grants.keys, key) : session.grants.keys.length > 0),
+  writeKeys: (key) => isAdmin() || (key ? coversKey(session.grants, key) : session.grants.keys.length > 0),
 };
 
 export async function send(method, path, body, timeoutMs = 15000) {
@@ -79,6 +83,9 @@ export function namespace() {
   const selected = place().namespace ?? session.grants?.namespace ?? "";
   return selected === ALL_NAMESPACES ? "" : selected;
 }
+
+/** Returns the one namespace whose keys are shown, or "" for the keys without a namespace. */
+export const keyNamespace = () => (namespace() || session.grants?.namespace || "").replace(NO_NAMESPACE, "");
 
 /** Returns the current view and its parameters. They are kept in the URL, so they survive a reload. */
 export function place() {

@@ -1,6 +1,6 @@
 // The key-value page, which lists and edits keys and shows their lock holders.
 
-import { get, may, send } from "./api.js";
+import { get, keyNamespace, may, send } from "./api.js";
 import { h } from "./dom.js";
 import { button, confirm, cursorPager, field, PAGE_SIZE, table } from "./parts.js";
 import { t } from "./words.js";
@@ -8,8 +8,10 @@ import { t } from "./words.js";
 export const title = () => t("Keys", "键值与锁");
 export const EVERY_MS = 5000;
 
+const change = (body) => send("POST", `api/v1/keys?namespace=${encodeURIComponent(keyNamespace())}`, body);
+
 export async function show({ prefix, after }) {
-  const { keys, has_more } = await get("keys", { prefix, after, limit: PAGE_SIZE });
+  const { keys, has_more } = await get("keys", { namespace: keyNamespace(), prefix, after, limit: PAGE_SIZE });
   const row = (each) => [
     [each.key, each.locked_by && h("small", t(`locked by session ${each.locked_by}`, `持锁会话 ${each.locked_by}`))],
     each.value === null
@@ -48,7 +50,7 @@ function edit({ key, value, revision }) {
       "Watchers receive the new value immediately. Saving fails if the key has changed since it was loaded.",
       "订阅者会立即收到新值。如果期间已有人改动此键，则不会保存。",
     ),
-    (form) => send("POST", "api/v1/keys", { key, ...form, revision }),
+    (form) => change({ key, ...form, revision }),
     !revision && h("label", t("Key", "键"), h("input", { name: "key", value: key, required: true })),
     h("label", t("Value", "值"), h("textarea", { name: "value", rows: 6 }, value)),
   );
@@ -57,6 +59,6 @@ function edit({ key, value, revision }) {
 function remove({ key, revision }) {
   const effect = t("The key and any lock on it will be permanently deleted.", "它的值和锁都将被永久删除。");
   confirm(t("Delete", "删除"), key, effect, () =>
-    send("POST", "api/v1/keys", { key, value: null, revision }),
+    change({ key, value: null, revision }),
   );
 }

@@ -22,7 +22,7 @@ import { t, timeText } from "./words.js";
 const LISTED = { overview: overviewView, history, dependencies, cluster, keys, access };
 const IS_ALLOWED = { cluster: may.viewAll, keys: may.readKeys, access: may.viewAll };
 const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site, balancing, consensus }));
-const BY_NAMESPACE = ["overview", "history", "dependencies"];
+const BY_NAMESPACE = ["overview", "history", "dependencies", "keys"];
 const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;

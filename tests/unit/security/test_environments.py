@@ -1,0 +1,176 @@
+"""Clients with the same grants share nothing across namespaces, including the unnamed one."""
+
+import asyncio
+import re
+import tomllib
+from collections.abc import AsyncIterator
+from itertools import permutations
+from pathlib import Path
+from typing import Any
+
+import dns.asyncquery
+import dns.message
+import pytest
+
+import waypost
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.paths import ROOT
+from tests.support.secured import allow, bearer, connection_string_for
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+NAMESPACES = "", "a", "ab"
+CONFIG = "/nacos/v1/cs/configs?dataId=db&group=G"
+
+
+class Node:
+    def __init__(self, server: LocalServer) -> None:
+        self.server, self.tokens = server, dict[str, str]()
+
+    async def send(self, who: str, request: str, status: int = 200, **body: Any) -> Any:
+        method, path = request.split()
+        headers = bearer(self.tokens[who])
+        response = await self.server.client.request(method, path, headers=headers, **body)
+        assert response.status_code == status, (who, request, response.text)
+        is_json = "json" in response.headers.get("content-type", "")
+        return response.json() if is_json else response.text
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Node]:
+    async with running_server(secured_config(tmp_path), dns_port=0) as server:
+        node, grants = Node(server), dict.fromkeys(("register", "operate", "keys"), ("*",))
+        for name in NAMESPACES:
+            node.tokens[name] = await allow(server, f"in{name}", namespace=name, **grants)
+        node.tokens["admin"] = await allow(server, "root", admin=True)
+        yield node
+
+
+async def test_no_key_or_prefix_leaves_its_environment(node: Node) -> None:
+    keys = ["/k", "a/k", "b/k", "k"]
+    for flags, name in enumerate(NAMESPACES):
+        puts = [{"KV": {"Verb": "set", "Key": key, "Flags": flags}} for key in keys]
+        await node.send(name, "PUT /v1/txn", json=puts)
+
+    for flags, name in enumerate(NAMESPACES):
+        pairs = await node.send(name, "GET /v1/kv/?recurse")
+        assert [(each["Key"], each["Flags"]) for each in pairs] == [(key, flags) for key in keys]
+        tree = await node.send(name, "PUT /v1/txn", json=[{"KV": {"Verb": "get-tree"}}])
+        assert [each["KV"] for each in tree["Results"]] == pairs
+        assert await node.send(name, "GET /v1/kv/?keys&separator=/") == ["/", "a/", "b/", "k"]
+        listed = await node.send(name, "GET /api/v1/keys")
+        assert [each["key"] for each in listed["keys"]] == keys
+        await node.send(name, "DELETE /v1/kv/?recurse")
+        await node.send(name, "PUT /v1/txn", json=[{"KV": {"Verb": "delete-tree"}}])
+        await node.send(name, "GET /v1/kv/k", 404)
+
+
+async def test_selecting_the_keys_of_a_namespace_needs_a_grant(node: Node) -> None:
+    body = {"key": "k", "value": "v", "revision": 0}
+    for name, other in ("", "a"), ("a", ""):
+        path = f"/api/v1/keys?namespace={other or '/'}"
+        await node.send(name, f"POST {path}", 403, json=body)
+        await node.send("admin", f"POST {path}", json=body)
+        assert await node.send(other, "GET /v1/kv/k?raw") == "v"
+        assert (await node.send(name, f"GET {path}"))["keys"] == []
+
+
+@pytest.mark.parametrize(("name", "other"), [("", "a"), ("a", "ab")])
+async def test_other_environment_wakes_no_query(node: Node, name: str, other: str) -> None:
+    path = f"GET /v1/kv/?keys&index={node.server.node.revision}"
+    query = asyncio.create_task(node.send(name, path))
+    await wait_until(lambda: node.server.node.observers.key_waits._by_prefix, "the query waits")
+
+    await node.send(other, "PUT /v1/kv/other")
+    await node.send(name, "PUT /v1/kv/own")
+
+    assert await query == ["own"]
+
+
+async def test_each_environment_has_its_own_locks(node: Node) -> None:
+    ids: dict[str, str] = {}
+    for name in NAMESPACES:
+        ids[name] = (await node.send(name, "PUT /v1/session/create", json={"TTL": "1h"}))["ID"]
+        assert await node.send(name, f"PUT /v1/kv/leader?acquire={ids[name]}") is True
+
+    for name, other in permutations(NAMESPACES, 2):
+        for session in ids[other], f"{other}%2F{ids[other]}":
+            assert await node.send(name, f"GET /v1/session/info/{session}") == []
+            await node.send(name, f"PUT /v1/session/renew/{session}", 404)
+            await node.send(name, f"PUT /v1/kv/k?acquire={session}", 500)
+            await node.send(name, f"PUT /v1/session/destroy/{session}")
+
+    for name, own in (ids | {"admin": ids[""]}).items():
+        assert [each["ID"] for each in await node.send(name, "GET /v1/session/list")] == [own]
+        assert (await node.send(name, "GET /v1/kv/leader"))[0]["Session"] == own
+        await node.send(name, f"PUT /v1/session/renew/{own}")
+
+
+async def test_event_stays_in_its_environment(node: Node) -> None:
+    ids = {name: (await node.send(name, "PUT /v1/event/fire/go"))["ID"] for name in NAMESPACES}
+
+    for name, own in (ids | {"admin": ids[""]}).items():
+        for query in "", "?name=go":
+            events = await node.send(name, f"GET /v1/event/list{query}")
+            assert [(each["Name"], each["ID"]) for each in events] == [("go", own)]
+
+
+async def test_nacos_configuration_stays_in_its_environment(node: Node) -> None:
+    for name in NAMESPACES:
+        await node.send(name, f"POST {CONFIG}&content=of-{name}")
+    for name in "", "ab":
+        for method in "GET", "POST", "DELETE":
+            await node.send(name, f"{method} {CONFIG}&tenant=a&content=stolen", 403)
+        await node.send(name, "PUT /v1/kv/nacos/a/G/db", content="forged")
+        assert not (await node.send(name, f"GET {CONFIG}&search=blur&tenant=a"))["pageItems"]
+
+    for name in NAMESPACES:
+        assert await node.send(name, "GET /v1/kv/nacos/public/G/db?raw") == f"of-{name}"
+        for who, tenant in (name, "public"), (name, name), ("admin", name):
+            assert await node.send(who, f"GET {CONFIG}&tenant={tenant}") == f"of-{name}"
+            found = await node.send(who, f"GET {CONFIG}&search=blur&tenant={tenant}")
+            assert [each["content"] for each in found["pageItems"]] == [f"of-{name}"]
+
+
+@pytest.mark.parametrize(("name", "other", "own"), [("", "a", "web"), ("a", "", "a/web")])
+async def test_watch_of_all_services_has_one_environment(
+    node: Node, name: str, other: str, own: str
+) -> None:
+    address = connection_string_for(node.server, node.tokens[name])
+    body = {"host": "127.1.0.1", "port": 1, "ttl": 600}
+
+    async with waypost.connect(address, cache_dir=None) as registry:
+        watch = registry.watch()
+        await watch.ready()
+        for who in other, name:
+            await node.send(who, "PUT /api/v1/services/web/instances/i", 201, json=body)
+
+        assert (await anext(aiter(watch))).record.instance.service == own
+
+
+async def test_staging_from_the_guide_changes_nothing_in_production(node: Node) -> None:
+    host, port = node.server.host_and_port("dns")
+    lists = "/v1/catalog/services", "/v1/catalog/nodes", "/prometheus/sd", "/v1/kv/?recurse"
+
+    async def deploy(name: str, address: str) -> None:
+        body = {"Node": f"m{name}", "Address": address, "Service": {"Service": "web", "Port": 1}}
+        await node.send(name, "PUT /v1/catalog/register", json=body)
+        await node.send(name, f"POST {CONFIG}&content={address}")
+
+    async def production() -> list[object]:
+        seen: list[object] = []
+        for name in "web.service", "web.service.staging.ns", "mstaging.node":
+            query = dns.message.make_query(f"{name}.consul", "A")
+            reply = await dns.asyncquery.udp(query, host, port=port, timeout=TIMEOUT_S)
+            seen.append([str(each[0]) for each in reply.answer])
+        return seen + [await node.send("", f"GET {path}") for path in lists]
+
+    await deploy("", "127.1.0.1")
+    before = await production()
+    guide = (ROOT / "docs/how-to/environments.md").read_text()
+    (text,) = re.findall(r'title="access.toml"\n(.*?)```', guide, re.DOTALL)
+    for name, grants in tomllib.loads(text)["identities"].items():
+        node.tokens[name] = await allow(node.server, name, **grants)
+    await deploy("staging", "127.1.0.2")
+
+    assert before[0] == ["127.1.0.1"]
+    assert await production() == before
