@@ -183,7 +183,9 @@ class ChangeTable:
     def begin(self, watch: "waypost.Watch", state: State) -> None:
         if state:
             note = output.freshness_text(watch.revision, round(watch.age * 1000), str(watch.source))
-            roles = {key: each.role for key, each in state.items()}
+            roles: dict[tuple[str, str], waypost.Role] = {
+                key: each.role for key, each in state.items()
+            }
             output.print_instances((each.record for each in state.values()), note, roles)
         else:
             click.secho("No instances are registered yet. Waiting for changes.", dim=True)

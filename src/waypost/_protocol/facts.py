@@ -86,7 +86,7 @@ def to_consul(
     meta = additions(instance, facts_of(instance, has_ports=False), is_own=is_own)
     needs_tag = has_tag and instance.version and _version_tag(instance.tags) is None
     tags = (f"version={instance.version}",) if needs_tag else ()
-    urls = _urls_of(instance) if tagged.keys().isdisjoint(SCHEMES) else {}
+    urls: Addresses = _urls_of(instance) if tagged.keys().isdisjoint(SCHEMES) else {}
     if tags or urls:
         names = meta.get(ADDED_KEY), _TAGS if tags else "", _URLS if urls else ""
         meta[ADDED_KEY] = ",".join(filter(None, names))

@@ -35,7 +35,7 @@ class Roles:
         """The number of instances in each group."""
         self._group_of: dict[InstanceId, Candidate] = {}
         self._is_regrouped = False
-        self._offers = _USUAL
+        self._offers: Offers = _USUAL
 
     def put(self, instance_id: InstanceId, record: Record | None) -> None:
         """Add or replace an instance, or remove it if ``record`` is None."""

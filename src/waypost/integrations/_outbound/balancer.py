@@ -195,7 +195,9 @@ class CallRouter(ServiceNames):
         """Return the route to a service, without waiting for its instances to load."""
         client = self._client()
         client.on_sweep.add(_shared.drop_released)
-        view = self._view | {"tags": (*self._view["tags"], tag)} if tag else self._view
+        view = self._view.copy()
+        if tag:
+            view["tags"] = (*view["tags"], tag)
         return _shared.route(client.service(name, **view))
 
     def route_of(self, service: LiveService) -> Route:

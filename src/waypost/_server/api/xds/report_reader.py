@@ -50,7 +50,7 @@ class ReportReader(ABC):
         """Read the ``node`` field, which a client may send only in its first message."""
         self.client = self.client or client_of(message)
         if selected := namespace_in(message):
-            self._namespace = Namespace(selected, self._namespace.sites)
+            self._namespace = Namespace(selected)
 
     def _service_of(self, cluster: str) -> ServiceName:
         """Return the service and the lane of a cluster, or "" if its name is invalid."""
