@@ -24,49 +24,34 @@ from waypost.model import (
 )
 
 
-class Namespace(msgspec.Struct, frozen=True, gc=False):
-    """A client's default namespace. The value is false if the client has none."""
-
-    name: str = ""
-
-    def __bool__(self) -> bool:
-        return bool(self.name)
-
-
-NO_NAMESPACE: Final = Namespace()
-
-
-def full_name(name: str, namespace: Namespace) -> str:
+def full_name(name: str, namespace: str) -> str:
     """Return the full form of a client's name for a service, in the client's letter case."""
-    if not namespace.name or not name.strip(" "):
+    if not namespace or not name.strip(" "):
         return name
-    return qualified(name, namespace.name)
+    return qualified(name, namespace)
 
 
-def service_in(name: str, namespace: Namespace) -> ServiceName:
+def service_in(name: str, namespace: str) -> ServiceName:
     """Return the service that a client's name refers to, or raise ``Invalid``."""
     return validate_service(full_name(name, namespace))
 
 
-def short_name(name: str, namespace: Namespace) -> str:
+def short_name(name: str, namespace: str) -> str:
     """Return a client's name for a service. This is the inverse of ``full_name``."""
     if not namespace:
         return name
     prefix, _, rest = name.partition("/")
-    if (
-        prefix.lower() == namespace.name
-        and full_name(rest, namespace) == f"{prefix.lower()}/{rest}"
-    ):
+    if prefix.lower() == namespace and full_name(rest, namespace) == f"{prefix.lower()}/{rest}":
         return rest
     return name if full_name(name, namespace) == name else f"/{name}"
 
 
-def is_listed(service: ServiceName, namespace: Namespace) -> bool:
+def is_listed(service: ServiceName, namespace: str) -> bool:
     """Return True if a client's list of all services includes a service.
 
     Gateways and scrapers use whatever a list contains, so a list never mixes environments.
     """
-    return not namespace or namespace_of(service) == namespace.name
+    return not namespace or namespace_of(service) == namespace
 
 
 class AgentDefault(NamedTuple):
@@ -99,7 +84,7 @@ def default_namespace(
 class DnsScope(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     """The namespace of some DNS clients, and an identity with the grants that apply to them."""
 
-    namespace: Namespace
+    namespace: str
     identity: Identity
 
 
@@ -135,4 +120,4 @@ def _scope(dns: Grants, server: Grants, namespace: str, *, is_enforced: bool) ->
     patterns += [each for each in server.resolve if namespace_of(each) != server.namespace]
     patterns += [] if is_enforced else [f"{own}/*"]
     grants = Grants(resolve=tuple(patterns), namespace=namespace)
-    return DnsScope(Namespace(namespace), Identity(DNS, grants, 0))
+    return DnsScope(namespace, Identity(DNS, grants, 0))

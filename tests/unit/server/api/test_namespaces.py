@@ -26,7 +26,7 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import TIMEOUT_S
 from waypost._protocol.identities import Grants
-from waypost._server.registry.namespaces import Namespace, service_in, short_name
+from waypost._server.registry.namespaces import service_in, short_name
 from waypost.model import dotted_name, validate_service
 
 HOSTS = {"staging": "127.1.0.1", "prod": "127.1.0.2", "": "127.1.0.3"}
@@ -85,7 +85,7 @@ NAMES = st.lists(st.sampled_from([*"aB/.~_-", ".service.a.ns"]), min_size=1, max
 
 @given(NAMES, st.sampled_from(["", "a", "b"]))
 def test_short_name_refers_to_its_service(name: str, default: str) -> None:
-    service, namespace = validate_service(name), Namespace(default)
+    service, namespace = validate_service(name), default
 
     assert service_in(short_name(service, namespace), namespace) == service
     assert validate_service(dotted_name(service)) == service

@@ -36,7 +36,7 @@ from waypost._server.api.consul.names import (
     without_extras,
 )
 from waypost._server.interop.split_meta import NOTE_KEY, own_meta, own_weights
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, full_name
+from waypost._server.registry.namespaces import full_name
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
 from waypost.model._limits import (
@@ -677,7 +677,7 @@ def _are_weights(form: ServiceForm) -> bool:
     return form.weights is None or (form.weights.passing >= 1 and form.weights.warning >= 0)
 
 
-def wanted(form: ServiceForm, namespace: Namespace = NO_NAMESPACE) -> WantedService:
+def wanted(form: ServiceForm, namespace: str = "") -> WantedService:
     """Validate a service definition, raising the same errors as Consul where possible."""
     if form.meta:
         form = _with_own_weights(form)

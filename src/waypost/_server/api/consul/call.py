@@ -32,7 +32,7 @@ from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.registry.consumers import Consumer
-from waypost._server.registry.namespaces import Namespace, is_listed
+from waypost._server.registry.namespaces import is_listed
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import Version
@@ -79,7 +79,7 @@ class Call(msgspec.Struct):
     """The percent-decoded part of the path that matched the route's ``{rest}`` parameter."""
     query: ConsulQuery
     request: Request
-    namespace: Namespace
+    namespace: str
     """The client's default namespace."""
     client_address: str
     """The client's IP address."""
@@ -104,7 +104,7 @@ class Call(msgspec.Struct):
 
     def full_key(self, name: str) -> str:
         """Return the full name of the client's key, prefix, lock session or event."""
-        return full_key(name, self.namespace.name)
+        return full_key(name, self.namespace)
 
     def lists(self, service: ServiceName) -> bool:
         """Return True if the client's lists of all services include a service."""

@@ -38,7 +38,6 @@ from waypost._server.api.consul.names import (
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.transactions import IMPLIED_REVISION
 from waypost._server.interop.split_meta import listed_meta
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.offers import offers_of
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
@@ -237,7 +236,7 @@ class CatalogView:
         catalog: CatalogReader,
         servers: list[tuple[str, str]],
         datacenter: str,
-        namespace: Namespace,
+        namespace: str,
     ) -> None:
         self.namespace = namespace
         self._catalog = catalog
@@ -468,7 +467,7 @@ Render = Callable[[CatalogView, Record, float | None], dict[str, Any]]
 
 
 def check(
-    state: CheckState, node: str, record: Record | None = None, namespace: Namespace = NO_NAMESPACE
+    state: CheckState, node: str, record: Record | None = None, namespace: str = ""
 ) -> dict[str, Any]:
     """Render a check. ``record`` is the instance it belongs to, or None for a node check."""
     stored = state.check
@@ -501,7 +500,7 @@ def _synthetic_check(
     notes: str,
     output: str,
     record: Record | None = None,
-    namespace: Namespace = NO_NAMESPACE,
+    namespace: str = "",
 ) -> dict[str, Any]:
     """Render a check that has no stored definition, such as the built-in ``serfHealth`` check."""
     instance = None if record is None else record.instance

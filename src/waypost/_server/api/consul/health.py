@@ -25,7 +25,6 @@ from waypost._server.api.consul.lookups import Lookup
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Response
-from waypost._server.registry.namespaces import Namespace
 from waypost._server.runtime.chunking import cooperatively, json_array, sorted_cooperatively
 
 _STATES: Final = ("any", "passing", "warning", "critical")
@@ -45,7 +44,7 @@ async def service(call: Call) -> Response:
 
 
 def cached_entries(
-    state: ConsulState, name: str, namespace: Namespace, *, is_passing: bool
+    state: ConsulState, name: str, namespace: str, *, is_passing: bool
 ) -> bytes | None:
     """Return the unfiltered body that ``service`` has built, if it is current and not large."""
     key = "health", is_passing, state.service_key(name, namespace)

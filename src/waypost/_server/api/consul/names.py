@@ -20,7 +20,7 @@ from typing import Annotated, Final
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, service_in, short_name
+from waypost._server.registry.namespaces import service_in, short_name
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid
 from waypost.model import (
@@ -110,7 +110,7 @@ def _decoded(stored: str) -> Extras:
         return NONE
 
 
-def shown_name(instance: Instance, namespace: Namespace = NO_NAMESPACE) -> str:
+def shown_name(instance: Instance, namespace: str = "") -> str:
     """Return an instance's service name in Consul's dotted form, with its original case."""
     return dotted_name(short_name(instance.shown_service, namespace))
 
@@ -123,10 +123,10 @@ def listed_name(service: ServiceName, records: Iterable[Record]) -> str:
     return dotted_name(registered_name(records) or service)
 
 
-def service_of(text: str, namespace: Namespace) -> ServiceName:
+def service_of(text: str, namespace: str) -> ServiceName:
     """Return the service that a client's name refers to, or the text if it is invalid."""
     try:
-        return service_in(text, NO_NAMESPACE if text.lower() == OWN_SERVICE else namespace)
+        return service_in(text, "" if text.lower() == OWN_SERVICE else namespace)
     except Invalid:
         return text
 

@@ -124,7 +124,7 @@ async def create(call: Call) -> BufferedResponse:
             f"released if the machine died. {USE_AGENT}, or set a TTL.",
         )
     try:
-        revision, lock_session_id = await call.features.keys.open(opened, call.namespace.name)
+        revision, lock_session_id = await call.features.keys.open(opened, call.namespace)
     except Invalid as error:
         raise ConsulError(400 if error.field else 500, error.message) from None
     await call.written(revision)
@@ -173,7 +173,7 @@ async def listing(call: Call, node: str | None = None) -> Response:
         chosen = [
             each
             for each in lock_sessions
-            if node in (None, each.node) and namespace_of(each.id) == call.namespace.name
+            if node in (None, each.node) and namespace_of(each.id) == call.namespace
         ]
         by_id = await sorted_cooperatively(chosen, attrgetter("id"))
         return await encode_array(map(session_view, by_id))

@@ -18,7 +18,6 @@ from waypost._server.api.consul.blocking_queries import (
 )
 from waypost._server.api.consul.catalog_view import CatalogView, may_change, precedence, services_on
 from waypost._server.api.consul.spill_over import SpillTopic, TimedIndexes
-from waypost._server.registry.namespaces import Namespace
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
@@ -90,7 +89,7 @@ class ConsulState:
             return []
         return self.reads.servers() or [(self.reads.name, self.address)]
 
-    def view(self, namespace: Namespace) -> CatalogView:
+    def view(self, namespace: str) -> CatalogView:
         """Return a view that renders the current catalog in Consul's JSON format."""
         return CatalogView(self.reads.catalog, self.servers(), self.datacenter, namespace)
 
@@ -131,7 +130,7 @@ class ConsulState:
         """Return True if the node is explicitly registered or is a registry server."""
         return name in self.reads.catalog.nodes.entries or name in dict(self.servers())
 
-    def service_key(self, service: ServiceName, namespace: Namespace) -> Hashable:
+    def service_key(self, service: ServiceName, namespace: str) -> Hashable:
         """Return the part of a cache key that identifies a service as the principal sees it.
 
         Principals with the same access to a service share its responses. The caller must check that

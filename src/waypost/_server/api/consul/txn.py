@@ -56,7 +56,6 @@ from waypost._server.api.consul.names import node_of, qualified_id
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.draft import Miss
 from waypost._server.catalog.transactions import Transacted, TransactionEntry, is_read
-from waypost._server.registry.namespaces import Namespace
 from waypost.errors import Invalid
 from waypost.model._limits import OPERATIONS_MAX, VALUE_BYTES_MAX
 
@@ -144,7 +143,7 @@ def _needs_address(step: Any) -> bool:
 
 
 def _catalog_operation(
-    step: NodeStep | ServiceStep | CheckStep, places: NodeAddresses, namespace: Namespace
+    step: NodeStep | ServiceStep | CheckStep, places: NodeAddresses, namespace: str
 ) -> OnNode | OnService | OnCheck | str:
     """Convert one entry of the request to a registry operation.
 
@@ -178,7 +177,7 @@ def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
     return OnNode(verb, entry, cas, form.node in places.servers)
 
 
-def _on_service(step: ServiceStep, places: NodeAddresses, namespace: Namespace) -> OnService:
+def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnService:
     form, node = step.service, step.node
     verb, cas = _verb(step.verb, "Service", form.modifyindex)
     if not node:
@@ -373,7 +372,7 @@ def _decode_steps(content: bytes) -> list[_StepForm]:
     return given
 
 
-def _part(step: _Step, places: NodeAddresses, namespace: Namespace) -> Part | str:
+def _part(step: _Step, places: NodeAddresses, namespace: str) -> Part | str:
     """Convert one entry of the request to a registry operation.
 
     If the entry is invalid, return an error message instead.
@@ -396,13 +395,13 @@ def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
     return results
 
 
-def _key_operation(step: _Kv, namespace: Namespace) -> KeyOperation | str:
+def _key_operation(step: _Kv, namespace: str) -> KeyOperation | str:
     """Convert one entry of the request to a registry operation.
 
     If the entry is invalid, return an error message instead.
     """
-    key, index = full_key(step.key, namespace.name), step.index
-    session = step.session and full_key(step.session, namespace.name)
+    key, index = full_key(step.key, namespace), step.index
+    session = step.session and full_key(step.session, namespace)
     if not step.key and step.verb not in ("delete-tree", "get-tree"):
         return "Must provide key"
     if not (0 <= index <= UINT64_MAX and 0 <= step.flags <= UINT64_MAX):

@@ -54,13 +54,7 @@ from waypost._server.interop.eureka.bodies import (
 from waypost._server.interop.eureka.names import app_of
 from waypost._server.interop.split_meta import SPARE_KEY
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.namespaces import (
-    NO_NAMESPACE,
-    Namespace,
-    full_name,
-    is_listed,
-    short_name,
-)
+from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
@@ -235,7 +229,7 @@ class CatalogView:
         reads: ReadView,
         whole: "CatalogView | None" = None,
         regions: frozenset[str] = frozenset(),
-        namespace: Namespace = NO_NAMESPACE,
+        namespace: str = "",
     ) -> None:
         """Create a view. If ``reads`` is filtered, pass the unfiltered view as ``whole``.
 
@@ -250,9 +244,7 @@ class CatalogView:
             whole._by_address if whole else [InstanceIndex(each, addresses_of) for each in sites]
         )
         self._reads = reads.across_sites(regions)
-        self._variants: dict[tuple[frozenset[str], Namespace], CatalogView] = {
-            (regions, namespace): self
-        }
+        self._variants: dict[tuple[frozenset[str], str], CatalogView] = {(regions, namespace): self}
         self._cache: _Cache = whole._cache if whole else _Cache(reads)
         self._regions, self._namespace = regions, namespace
         self._whole = whole
@@ -266,7 +258,7 @@ class CatalogView:
         """
         return self._whole if self._whole and self._reads.catalog.shows("") else self
 
-    def variant(self, regions: frozenset[str], namespace: Namespace) -> "CatalogView":
+    def variant(self, regions: frozenset[str], namespace: str) -> "CatalogView":
         """Return the view for a default namespace, with all instances of the given sites."""
         if (view := self._variants.get((regions, namespace))) is None:
             if len(self._variants) >= _VARIANTS_MAX:

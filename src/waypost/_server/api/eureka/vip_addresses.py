@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._server.interop.eureka.bodies import PREFIX
-from waypost._server.registry.namespaces import Namespace, full_name, is_listed, short_name
+from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost.model import Instance, Record, dotted_name, written_name
 
 _KEYS: Final = (PREFIX + "vipAddress", PREFIX + "secureVipAddress")
@@ -23,20 +23,20 @@ def addresses_of(record: Record) -> list[str]:
     return [address for text in texts if text for address in text.split(",")]
 
 
-def full_address(address: str, namespace: Namespace) -> str:
+def full_address(address: str, namespace: str) -> str:
     """Return the form in which a client's address is stored."""
     full = full_name(address, namespace)
     return address if full == address else dotted_name(full)
 
 
-def short_address(address: str, namespace: Namespace) -> str:
+def short_address(address: str, namespace: str) -> str:
     """Return a client's form of a stored address. This is the inverse of ``full_address``."""
     name = written_name(address)
     return short_name(name, namespace) if is_listed(name, namespace) else address
 
 
 def with_addresses(
-    instance: Instance, convert: Callable[[str, Namespace], str], namespace: Namespace
+    instance: Instance, convert: Callable[[str, str], str], namespace: str
 ) -> Instance:
     """Return an instance whose addresses have been converted, if there is a namespace."""
     if not namespace:

@@ -17,7 +17,7 @@ from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.responses import TEXT, BufferedResponse
 from waypost._server.api.http_server.tokens import consul_token, query_token, sent_token
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
-from waypost._server.registry.namespaces import NO_AGENT, NO_NAMESPACE, Namespace, default_namespace
+from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
@@ -40,7 +40,7 @@ class _Access(msgspec.Struct, frozen=True):
     grants: Grants | None
     """The principal's grants at the time of authentication."""
     account: str
-    namespace: Namespace
+    namespace: str
     api: AnyApi
     """The API, filtered by the grants."""
 
@@ -225,16 +225,15 @@ class ApiDispatcher:
             self._hosts.check(headers)
         return principal
 
-    def _namespace_of(self, request: Request, principal: Principal | None) -> Namespace:
+    def _namespace_of(self, request: Request, principal: Principal | None) -> str:
         """Return the default namespace of a request. The console uses only full names."""
         agent, identities = request.client.agent, self._registry.node.catalog.identities
         if CONSOLE_HEADER in request.headers:
-            return NO_NAMESPACE
+            return ""
         token = ""
         if principal is None and identities.by_token_hash:
             token = query_token(request.query_string) or sent_token(request.headers)
-        name = default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
-        return Namespace(name) if name else NO_NAMESPACE
+        return default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
 
     def _token_of(self, request: Request, api: AnyApi) -> str:
         if api.name != "consul":

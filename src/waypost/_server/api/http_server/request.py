@@ -13,7 +13,6 @@ from waypost._server.api.http_server.responses import BufferedResponse, Header, 
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 
 BODY_BYTES_HELD: Final = 65_536
 """The number of request body bytes that may be buffered before the connection stops reading.
@@ -106,7 +105,7 @@ class Request(msgspec.Struct, eq=False):
     is_complete: bool
     _buffer: bytes
     _received: int
-    namespace: Namespace = NO_NAMESPACE
+    namespace: str = ""
     """The client's default namespace, which the dispatcher sets."""
     is_responding: bool = False
     is_over: bool = False

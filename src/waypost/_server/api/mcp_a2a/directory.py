@@ -23,7 +23,7 @@ from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, Listing
 from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.namespaces import Namespace, is_listed
+from waypost._server.registry.namespaces import is_listed
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost.model import Change, Record, Revision, ServiceName, is_pickable, namespace_of
@@ -56,7 +56,7 @@ class Directory:
         reads.on_removal(self._by_service, self._compare)
 
     async def all(
-        self, shows: Shows, namespace: Namespace, start: tuple[str, str] = ("", "")
+        self, shows: Shows, namespace: str, start: tuple[str, str] = ("", "")
     ) -> AsyncIterator[list[Listing]]:
         """Yield the listings of each MCP server or A2A agent, in order of protocol and name.
 
@@ -69,7 +69,7 @@ class Directory:
                 yield found
 
     def versions(
-        self, protocol: DescriptionKind, name: str, shows: Shows, namespace: Namespace
+        self, protocol: DescriptionKind, name: str, shows: Shows, namespace: str
     ) -> list[Listing]:
         """Return the listings of the named MCP server or A2A agent.
 
@@ -94,7 +94,7 @@ class Directory:
         shown = [each for each in known if shows(each.key.service)]
         return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
 
-    def _is_permitted(self, listing: Listing, namespace: Namespace) -> bool:
+    def _is_permitted(self, listing: Listing, namespace: str) -> bool:
         """Return True if an MCP server's replicas may use its name in a client's namespace.
 
         The node that accepts a registration checks the name only if it can parse the description,
@@ -103,7 +103,7 @@ class Directory:
         key, catalog = listing.key, self._reads.catalog
         if key.protocol != "mcp":
             return True
-        alias = mcp_alias(key.service, key.name, namespace.name)
+        alias = mcp_alias(key.service, key.name, namespace)
         if alias == key.service:  # A short name never falls back to a service without a namespace.
             return not namespace or bool(namespace_of(alias))
         # Without a description, the server is named after its service.

@@ -16,7 +16,7 @@ import msgspec
 
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.schemes import scheme_of
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, short_name
+from waypost._server.registry.namespaces import short_name
 from waypost.model import Instance, Record
 
 METRICS_PORT: Final = "metrics"
@@ -35,7 +35,7 @@ class Group(msgspec.Struct, frozen=True, gc=False):
     labels: dict[str, str]
 
 
-def group_of(record: Record, namespace: Namespace = NO_NAMESPACE) -> Group:
+def group_of(record: Record, namespace: str = "") -> Group:
     instance = record.instance
     labels = {
         "__meta_waypost_service": short_name(instance.shown_service, namespace),

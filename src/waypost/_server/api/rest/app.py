@@ -94,7 +94,7 @@ class RestApi(HttpApi[Operation]):
         if name == path or (query and query != _LINEARIZABLE):
             return None
         started = time.perf_counter()
-        if request.namespace.name:
+        if request.namespace:
             name = full_name(name, request.namespace)
         if self._has_sites and not self.reads.is_local(name):
             return None

@@ -339,7 +339,7 @@ async def drop_override(call: Call) -> Response:
 
 
 def _full_key(call: Call, name: str) -> str:
-    namespace = (_namespace(call) or call.request.namespace.name).removeprefix("/")
+    namespace = (_namespace(call) or call.request.namespace).removeprefix("/")
     return full_key(name, namespace and validate_namespace(namespace))
 
 

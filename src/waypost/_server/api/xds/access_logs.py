@@ -40,7 +40,6 @@ from waypost._server.api.xds.report_reader import (
     ReportReader,
 )
 from waypost._server.api.xds.schema import parse
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, ServiceName, is_lane
 
@@ -89,7 +88,7 @@ class AccessLogs(ReportReader):
 
     source = "envoy"
 
-    def __init__(self, addresses_of: AddressesOf, namespace: Namespace = NO_NAMESPACE) -> None:
+    def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
         super().__init__(addresses_of, namespace)
         self._abandoned = Counter[tuple[_Target, str, int]]()
         """The attempts that Envoy did not wait for, with their status and bucket."""

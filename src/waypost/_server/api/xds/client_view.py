@@ -18,7 +18,6 @@ from waypost._server.api.xds.resources import (
     ResourceCache,
     encode_resource,
 )
-from waypost._server.registry.namespaces import Namespace
 from waypost.model import ServiceName
 
 _EJECTING_LIBRARIES: Final = ("gRPC C-core", "gRPC Go", "gRPC Node")
@@ -33,7 +32,7 @@ resources that it has requested itself, and may serve them to any library.
 class ClientView:
     """The resources for one stream."""
 
-    def __init__(self, source: ResourceCache | FilteredResources, namespace: Namespace) -> None:
+    def __init__(self, source: ResourceCache | FilteredResources, namespace: str) -> None:
         self.namespace = namespace
         """The client's default namespace, which its first request may replace."""
         self._source = source

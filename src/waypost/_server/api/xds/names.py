@@ -25,7 +25,7 @@ from typing import Final, Literal
 from urllib.parse import quote, unquote
 
 from waypost._protocol.name_caches import name_cache
-from waypost._server.registry.namespaces import Namespace, full_name, short_name
+from waypost._server.registry.namespaces import full_name, short_name
 from waypost.errors import Invalid
 from waypost.model import ServiceName, dotted_name, is_lane, lane_name, split_lane, validate_service
 from waypost.model._limits import STRING_CHARS_MAX
@@ -91,17 +91,17 @@ def name_of(service: ServiceName, lane: str = "", variant: Variant = HTTP1) -> s
     return f"{name}:{variant}" if variant else name
 
 
-def full_resource(name: str, namespace: Namespace) -> str:
+def full_resource(name: str, namespace: str) -> str:
     """Return the resource name without a default namespace that equals a client's name."""
     return _renamed(name, full_name, namespace)
 
 
-def short_resource(name: str, namespace: Namespace) -> str:
+def short_resource(name: str, namespace: str) -> str:
     """Return the name under which a client with a default namespace receives a resource."""
     return _renamed(name, short_name, namespace)
 
 
-def _renamed(name: str, convert: Callable[[str, Namespace], str], namespace: Namespace) -> str:
+def _renamed(name: str, convert: Callable[[str, str], str], namespace: str) -> str:
     if not namespace or not (found := catalog_name_of(name)):
         return name
     _, colon, suffix = name.partition(":")

@@ -9,7 +9,6 @@ from waypost._protocol.traffic import TrafficReport, TrafficSource
 from waypost._server.api.xds.messages import client_of, namespace_in
 from waypost._server.api.xds.names import catalog_name_of, full_resource
 from waypost._server.features.traffic.addresses import ServiceAddresses
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.runtime.chunking import Steps
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
@@ -28,7 +27,7 @@ class ReportReader(ABC):
 
     source: ClassVar[TrafficSource]
 
-    def __init__(self, addresses_of: AddressesOf, namespace: Namespace = NO_NAMESPACE) -> None:
+    def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
         self._namespace = namespace
         self._addresses_of = addresses_of
         self.tally = Tally()
@@ -50,7 +49,7 @@ class ReportReader(ABC):
         """Read the ``node`` field, which a client may send only in its first message."""
         self.client = self.client or client_of(message)
         if selected := namespace_in(message):
-            self._namespace = Namespace(selected)
+            self._namespace = selected
 
     def _service_of(self, cluster: str) -> ServiceName:
         """Return the service and the lane of a cluster, or "" if its name is invalid."""

@@ -35,7 +35,6 @@ from waypost._server.features.traffic.reports import INTERVAL_S_MAX, may_report
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal, identity_name
-from waypost._server.registry.namespaces import Namespace
 from waypost._server.runtime.chunking import Steps, pause
 from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Denied, Invalid, Overloaded, Unavailable
@@ -142,7 +141,7 @@ class ReportStream:
         budget: ReportBudget,
         admitted: tuple[Principal | None, ClientInfo],
         check_access: Callable[[], None],
-        namespace: Namespace,
+        namespace: str,
     ) -> None:
         """``check_access`` raises an error once the client must authenticate again."""
         self._reader = kind(self._addresses_of, namespace)

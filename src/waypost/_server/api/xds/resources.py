@@ -50,7 +50,6 @@ from waypost._server.api.xds.names import (
 )
 from waypost._server.api.xds.schema import ANY, TYPE_PREFIX, Message, class_of, encode, pack
 from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import Steps, at_once, in_slices, is_large
 from waypost.model import Record, Revision, ServiceName, lane_name, split_lane
@@ -233,7 +232,7 @@ def _endpoint(endpoint: XdsEndpoint) -> bytes:
     return encode(_LOCALITY, {"lb_endpoints": [entry]})
 
 
-def _spelling_of(kind: Kind, name: str, namespace: Namespace) -> str:
+def _spelling_of(kind: Kind, name: str, namespace: str) -> str:
     """Return the name of the service in a resource's references to other resources.
 
     Envoy's routes must name the clusters as its wildcard subscription does. All other resources
@@ -275,9 +274,7 @@ class ResourceCache:
         """The revision and the assignments of each large service, as of ``prepare``."""
         self._preparing = asyncio.Lock()
 
-    async def prepare(
-        self, kind: Kind, requested: str, namespace: Namespace = NO_NAMESPACE
-    ) -> None:
+    async def prepare(self, kind: Kind, requested: str, namespace: str = "") -> None:
         """Encode a resource ahead of ``find``, in time slices if its service is large.
 
         If a large service changes meanwhile, ``find`` returns the earlier state, and
@@ -320,9 +317,7 @@ class ResourceCache:
         service, lane = service_of(name), lane_of(name)
         return lane_name(service, lane) if lane in self._catalog().lanes(service) else service
 
-    def find(
-        self, kind: Kind, requested: str, namespace: Namespace = NO_NAMESPACE
-    ) -> Resource | None:
+    def find(self, kind: Kind, requested: str, namespace: str = "") -> Resource | None:
         """Return the resource with this name, or None if the name is not a valid service name.
 
         A service without instances still has a listener, routes and a cluster, but no endpoints.
@@ -433,7 +428,7 @@ class FilteredResources:
         self._whole = whole
         self._catalog = catalog
 
-    def find(self, kind: Kind, name: str, namespace: Namespace = NO_NAMESPACE) -> Resource | None:
+    def find(self, kind: Kind, name: str, namespace: str = "") -> Resource | None:
         """Return the resource with this name.
 
         If the principal may not see the service, the resource has no endpoints.

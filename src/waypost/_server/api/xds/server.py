@@ -45,7 +45,7 @@ from waypost._server.registry.auth.connections import ClientInfo, ConnectionTrac
 from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES
-from waypost._server.registry.namespaces import NO_AGENT, Namespace, default_namespace
+from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively, joined, pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
@@ -320,12 +320,11 @@ class XdsServer:
             with share_of(None if principal is None else principal.usage, what, STREAMS_MAX):
                 yield None if self.mode == "open" else principal, client_info
 
-    def namespace_of(self, context: _Context, client_info: ClientInfo) -> Namespace:
+    def namespace_of(self, context: _Context, client_info: ClientInfo) -> str:
         """Return the default namespace of an admitted stream, unless its client selects one."""
         call, token = cast("object", context), sent_token(metadata_of(context))
         agent = call.agent.default if isinstance(call, TunneledCall) else NO_AGENT
-        name = default_namespace(self._node.catalog.identities, client_info.principal, token, agent)
-        return Namespace(name)
+        return default_namespace(self._node.catalog.identities, client_info.principal, token, agent)
 
     def check_for(self, principal: Principal | None) -> Callable[[], None]:
         """Return a function that raises an error once a stream that opens now must end."""
@@ -510,7 +509,7 @@ class _StreamHandler:
     def _select(self, namespace: str) -> None:
         """Apply the namespace in the first request. Later, it would change the subscriptions."""
         if namespace and self._is_first:
-            self._view.namespace = Namespace(namespace)
+            self._view.namespace = namespace
         self._is_first = False
 
     async def _write(self) -> None:

@@ -21,7 +21,6 @@ from waypost._server.api.xds.names import (
     short_resource,
 )
 from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, Kind, Resource
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
@@ -76,7 +75,7 @@ class Source(Protocol):
     """The interface through which a stream looks up resources."""
 
     @property
-    def namespace(self) -> Namespace:
+    def namespace(self) -> str:
         """The default namespace of the resource names. The names of services are always full."""
         ...
 
@@ -249,7 +248,7 @@ class Subscription(Generic[_Sent]):
 
     def request_receipt(self, service: ServiceName, done: Callable[[], None]) -> Receipt:
         """Recheck a service's resources, and call ``done`` once the client has accepted them."""
-        self.touch([service], NO_NAMESPACE)  # Only a wildcard subscription needs the namespace.
+        self.touch([service], "")  # Only a wildcard subscription needs the namespace.
         return Receipt(self._by_service[service], self._receipts, done)
 
     def check_receipts(self) -> None:
@@ -335,7 +334,7 @@ class Subscription(Generic[_Sent]):
         """Return True if the client subscribes to the name, directly or by wildcard."""
         return name in self.names or (self.lists_all and is_canonical(name))
 
-    def touch(self, services: Collection[ServiceName], namespace: Namespace) -> bool:
+    def touch(self, services: Collection[ServiceName], namespace: str) -> bool:
         """Mark the resources of the changed services as dirty.
 
         Return True if at least one resource was newly marked.

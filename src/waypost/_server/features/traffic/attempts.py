@@ -9,7 +9,7 @@ from waypost._protocol.traffic import PATIENCE_S
 from waypost._server.features.traffic.addresses import InstanceAddresses, ServiceAddresses
 from waypost._server.features.traffic.reports import Traffic, require_report
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
-from waypost._server.registry.namespaces import NO_NAMESPACE, Namespace, service_in
+from waypost._server.registry.namespaces import service_in
 from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost.errors import Denied, Invalid
 from waypost.model import ServiceName, is_lane
@@ -24,9 +24,7 @@ class AttemptReports:
     def __init__(self, traffic: Traffic, addresses: InstanceAddresses) -> None:
         self._traffic, self._addresses = traffic, addresses
 
-    async def accept(
-        self, report: AttemptReport, namespace: Namespace = NO_NAMESPACE
-    ) -> ReportReceipt:
+    async def accept(self, report: AttemptReport, namespace: str = "") -> ReportReceipt:
         """Record the current principal's report, in time slices.
 
         ``namespace`` is the default namespace of the names in the report.

@@ -7,7 +7,6 @@ from waypost._server.api.xds.names import is_canonical, lane_of, name_of, servic
 from waypost._server.api.xds.resources import CDS, EDS, FULL_STATE_KINDS, LDS, RDS, Kind, Resource
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 from waypost._server.api.xds.stream import Response
-from waypost._server.registry.namespaces import NO_NAMESPACE
 
 KINDS = (LDS, RDS, CDS, EDS)
 
@@ -18,7 +17,7 @@ class FakeResources:
     def __init__(self, *services: str) -> None:
         self.services = dict.fromkeys(services, 1)
         self.size = 1
-        self.namespace = NO_NAMESPACE
+        self.namespace = ""
         self.lanes: list[str] = []
 
     def find(self, kind: Kind, name: str) -> Resource | None:
