@@ -126,8 +126,12 @@ class FilteredCatalog:
         """Return True if the identity may see an instance on a node.
 
         A node without instances is in no namespace, so the grant ``*`` of any namespace shows it.
+        A registered node stays visible without a namespace, or any token could hide it there by
+        registering an instance on it.
         """
-        if self._shows_all or self.nodes.has_any(name):
+        if self._shows_all or (self._shows_unnamed and name in self._whole.nodes.entries):
+            return True
+        if self.nodes.has_any(name):
             return True
         return self._shows_own and not self._whole.nodes.has_any(name)
 
