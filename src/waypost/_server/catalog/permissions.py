@@ -11,6 +11,8 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     Apply,
@@ -193,6 +195,9 @@ def denied_command(identity: Identity, command: Command) -> OperationDenied:
             f"The identity {identity.name!r} may register {service!r} only in a lane. Set "
             "$WAYPOST_LANE, or register under the name SERVICE~LANE.",
         )
+    wider = replace(grants, operate=(EVERYTHING,))
+    if "*" in grants.operate and may(replace(identity, grants=wider), command):
+        what += f", which needs a grant for other namespaces, such as --operate '{EVERYTHING}'"
     return denied(identity, what)
 
 
@@ -257,6 +262,16 @@ def _may_see(grants: Grants, service: ServiceName) -> bool:
 def may_see_namespace(grants: Grants, namespace: str) -> bool:
     """Return True if a pattern allows reading every service of a namespace."""
     return covers_namespace(grants.resolve + grants.register + grants.operate, namespace)
+
+
+def sees_one_namespace(grants: Grants) -> bool:
+    """Return True if the grants show every service of their own namespace, and no other."""
+    patterns = grants.resolve + grants.register + grants.operate + grants.lanes
+    return (
+        not (grants.admin or grants.viewer)
+        and may_see_namespace(grants, grants.namespace)
+        and all(namespace_of(each) == grants.namespace for each in patterns)
+    )
 
 
 def _may_call(grants: Grants, service: ServiceName) -> bool:

@@ -9,7 +9,7 @@ rules are:
 - A node that listens only on loopback may connect to any other address, unless ``--check-allow``
   restricts it. Its clients run on the same machine and could connect there themselves.
 - Any other node may connect to the address that the registration came from, to the networks in
-  ``--check-allow``, and to any address registered by an identity that may operate all services.
+  ``--check-allow``, and to any address registered by an identity with ``--operate '*'``.
 
 This module checks only IP addresses. ``dialer`` resolves host names.
 """
@@ -40,7 +40,7 @@ from that same address.
 ANYWHERE: Final = "*"
 """A special ``registered_from`` value that allows health checks to target any address.
 
-The value is used for registrations by identities that may operate all services.
+The value is used for registrations by identities that may operate all services without a namespace.
 """
 _METADATA: Final = frozenset(
     map(

@@ -263,7 +263,7 @@ class NativeWatches:
                 raise Unavailable(
                     "The grants of this client have changed. Reconnect to continue watching."
                 )
-            native.watcher.sees_by = principal.may_inspect(native.watcher.service)
+            native.watcher.sees_by = principal.sees_authors(native.watcher.service)
 
     def begin(
         self, watch_id: int, watch: wire.Watch, principal: Principal | None, reads: ReadView
@@ -302,14 +302,14 @@ class NativeWatches:
         options = WatchOptions(
             confirms=True,
             send_request=native.send_request,
-            sees_by=principal is not None and principal.may_inspect(service),
+            sees_by=principal is not None and principal.sees_authors(service),
             may_be_ahead=bool(self._node.native_addresses),
             holds_other_sites=watch.holds_other_sites,
         )
         native.watcher = native.reads.begin_watch(service, native, since, options)
         # Check a separate permission before sending weights. The name 'orders.b' can mean the
-        # service 'orders' at site b or the unrelated service 'b/orders'. A grant for 'orders'
-        # allows watching that name, but must not expose the load data of 'b/orders'.
+        # service 'orders' at site b or the unrelated service 'orders.b'. A grant for 'orders'
+        # allows watching that name, but must not expose the load data of 'orders.b'.
         if watch.weights and (
             limited is None or may_request(limited.identity, wire.WATCH, service)
         ):

@@ -32,6 +32,7 @@ from waypost._protocol.identities import (
     OPERATOR,
     Grants,
     Identity,
+    covers_namespace,
     covers_service,
     sha256_of,
 )
@@ -42,6 +43,7 @@ from waypost._server.catalog.permissions import (
     denied_command,
     may,
     may_request,
+    sees_one_namespace,
     subject_of,
 )
 from waypost._server.pki.node_keys import NodeKeys
@@ -148,6 +150,13 @@ class Principal:
     def may_inspect(self, service: ServiceName) -> bool:
         """Return True if the principal may see who calls a service and who has changed it."""
         return self.identity.grants.viewer or self.may_operate(service)
+
+    def sees_authors(self, service: ServiceName) -> bool:
+        """Return True if the principal may inspect everything that its watch of a name shows."""
+        grants = self.identity.grants
+        if not service and self.is_limited and sees_one_namespace(grants):
+            return covers_namespace(grants.operate, grants.namespace)
+        return self.may_inspect(service)
 
     def acting_as(self, identity: Identity) -> "Principal":
         """Return a copy that writes with another name or other grants, until it is refreshed."""
@@ -395,7 +404,11 @@ PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
 
 def origin_of(client: str, principal: Principal | None) -> str:
     """Return the origin of a client's registrations, which limits where the node may connect."""
-    return ANYWHERE if principal is not None and principal.may_operate("") else client
+    if principal is None:
+        return client
+    # Addresses have no namespace, so a team without namespaces needs only the grant '*'.
+    grants = principal.identity.grants
+    return ANYWHERE if grants.admin or covers_namespace(grants.operate, "") else client
 
 
 def require(*commands: Command) -> None:

@@ -108,7 +108,7 @@ async def follow(
     for name in only:
         if reads.catalog.shows(name) and (since or reads.catalog.service(name) is None):
             reads.require_sites(name)
-    sees_by = principal is not None and principal.may_inspect(service)
+    sees_by = principal is not None and principal.sees_authors(service)
     with share_of(None if principal is None else principal.usage, "event streams", FEEDS_MAX):
         feed = Feed(reads, service, since, WatchOptions(sees_by=sees_by, only=only))
         try:
