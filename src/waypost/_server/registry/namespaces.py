@@ -49,9 +49,10 @@ def short_name(name: str, namespace: str) -> str:
 def is_listed(service: ServiceName, namespace: str) -> bool:
     """Return True if a client's list of all services includes a service.
 
-    Gateways and scrapers use whatever a list contains, so a list never mixes environments.
+    Gateways and scrapers use whatever a list contains, so a list never mixes environments. The
+    namespace "/" selects only the services without one.
     """
-    return not namespace or namespace_of(service) == namespace
+    return not namespace or (namespace_of(service) or "/") == namespace
 
 
 class AgentDefault(NamedTuple):

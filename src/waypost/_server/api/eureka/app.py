@@ -161,14 +161,14 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     # Reads
 
-    def _view_for(self, request: Request) -> CatalogView:
-        """Return the view that includes the sites named in the ``regions`` parameter.
-
-        Unknown regions are ignored, as in Eureka.
-        """
-        view, others = self._view.most_shared(), self.reads.site_names[1:]
+    def _regions(self, request: Request) -> frozenset[str]:
+        """Return the sites in the ``regions`` parameter. Unknown ones are ignored, as in Eureka."""
+        others = self.reads.site_names[1:]
         regions = _query(request).get("regions", "").lower().split(",") if others else ()
-        return view.variant(frozenset(others).intersection(regions), request.namespace)
+        return frozenset(others).intersection(regions)
+
+    def _view_for(self, request: Request) -> CatalogView:
+        return self._view.variant(self._regions(request), request.namespace)
 
     def _local_view(self, request: Request) -> CatalogView:
         return self._view.variant(frozenset(), request.namespace)
@@ -179,7 +179,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         # would apply the stale delta on top of newer data from another node.
         if what == "delta":
             await self.registry.node.freshness.require_majority()
-        body = await self._view_for(request).encoded(what, form, gzip=gzip)
+        view = self._view.most_shared(self._regions(request), request.namespace)
+        body = await view.encoded(what, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
     async def _application(self, request: Request, app: str) -> Response:

@@ -39,6 +39,7 @@ from waypost._server.api.eureka.vip_addresses import (
     with_addresses,
 )
 from waypost._server.api.eureka.xml import element
+from waypost._server.catalog.permissions import sees_one_namespace
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.rows import pack as pack_row
 from waypost._server.catalog.tables.services import key_of
@@ -53,7 +54,7 @@ from waypost._server.interop.eureka.bodies import (
 )
 from waypost._server.interop.eureka.names import app_of
 from waypost._server.interop.split_meta import SPARE_KEY
-from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed
 from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.reads.shared import SharedResponses, Version
@@ -246,17 +247,24 @@ class CatalogView:
         self._reads = reads.across_sites(regions)
         self._variants: dict[tuple[frozenset[str], str], CatalogView] = {(regions, namespace): self}
         self._cache: _Cache = whole._cache if whole else _Cache(reads)
-        self._regions, self._namespace = regions, namespace
+        self._regions, self._namespace = regions, namespace.removeprefix("/")
+        self._listed = namespace
         self._whole = whole
         self._audience = object()
         """The part of a response's key that stands for this view's permissions and variant."""
 
-    def most_shared(self) -> "CatalogView":
-        """Return the unfiltered view if it currently has the same responses, or else this view.
+    def most_shared(self, regions: frozenset[str], namespace: str) -> "CatalogView":
+        """Return the variant for ``encoded``, which is unfiltered if that has the same responses.
 
         Health check details require a separate grant, but Eureka responses never contain them.
         """
-        return self._whole if self._whole and self._reads.catalog.shows("") else self
+        if self._whole and self._reads.catalog.shows(""):
+            return self._whole.variant(regions, namespace)
+        if self._whole and (principal := PRINCIPAL.get()):
+            grants = principal.identity.grants
+            if grants.namespace == namespace and sees_one_namespace(grants):
+                return self._whole.variant(regions, namespace or "/")
+        return self.variant(regions, namespace)
 
     def variant(self, regions: frozenset[str], namespace: str) -> "CatalogView":
         """Return the view for a default namespace, with all instances of the given sites."""
@@ -310,7 +318,7 @@ class CatalogView:
         else:
             changed = await _latest(changes, everything, catalog.now_ms)
         async for service, instance_id, action, last in cooperatively(changed):
-            if not is_listed(service, self._namespace):
+            if not is_listed(service, self._listed):
                 continue
             # The history may be newer than the views. The views decide whether an instance exists,
             # so that the delta agrees with the hash code.
@@ -400,15 +408,15 @@ class CatalogView:
         if names is None:
             names = self._reads.catalog.service_names()
         async for service in cooperatively(names):
-            if is_listed(service, self._namespace) and (shown := await self._service(service)):
+            if is_listed(service, self._listed) and (shown := await self._service(service)):
                 yield service, shown
 
     def _lists(self, service: ServiceName) -> bool:
-        return is_listed(service, self._namespace) and self._reads.catalog.shows(service)
+        return is_listed(service, self._listed) and self._reads.catalog.shows(service)
 
     def _is_short(self, service: ServiceName) -> bool:
         """Return True if the service is shown without its namespace."""
-        return bool(self._namespace) and is_listed(service, self._namespace)
+        return bool(self._namespace) and is_listed(service, self._listed)
 
     async def _service(self, service: ServiceName) -> ApplicationView | None:
         """Return a view that is at least as recent as this call, or None without instances."""

@@ -211,7 +211,9 @@ class _FilteredReader:
     def send_changes(self, batch: ChangeBatch) -> None:
         changes = [each for each in batch.changes if self._shows(each.record.instance.service)]
         rerouted = list(filter(self._shows, batch.rerouted))
+        if len(changes) == len(batch.changes) and len(rerouted) == len(batch.rerouted):
+            self._reader.send_changes(batch)  # Its readers share one encoding.
         # If the reader may not see any of the changes, send nothing. The reader still receives the
         # new revision with the next periodic bookmark message.
-        if changes or rerouted:
+        elif changes or rerouted:
             self._reader.send_changes(ChangeBatch(batch.revision, changes, rerouted))
