@@ -53,8 +53,8 @@ _LIFETIMES_MS: Final = range(3_000, 365 * 86_400_000 + 1)
 _SERVICE_NAME: Final = "[a-z0-9][a-z0-9_-]{0,62}"
 """The text that ``{name}`` matches if it becomes a part of a service name.
 
-Service names ignore case, so uppercase letters would give two subjects the same service. Some APIs
-read '.' as the separator of a namespace.
+Service names ignore case, so uppercase letters would give two subjects the same service. With dots,
+a name could select a namespace or a site.
 """
 _NAMESPACE: Final = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 """The text that ``{name}`` matches if it becomes a part of a namespace, which is a DNS label."""

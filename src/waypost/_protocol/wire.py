@@ -577,7 +577,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     partial: bool = False
     """Whether a watch on all services skips the services that the client may not access.
 
-    If False, such a watch fails unless the client may access every service.
+    If False, such a watch fails unless the client may access every service of its namespace.
     """
     holds_other_sites: bool = False
     """Whether the client has cached instances from remote sites.
