@@ -4,7 +4,7 @@ import asyncio
 import re
 import tomllib
 from collections.abc import AsyncIterator
-from itertools import permutations
+from itertools import permutations, product
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,9 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.paths import ROOT
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._server.api.eureka.catalog_view import CatalogView, Form
+from waypost._server.registry.auth.principals import origin_of, principal_of
+from waypost._server.transport.allowed_addresses import ANYWHERE
 
 NAMESPACES = "", "a", "ab"
 CONFIG = "/nacos/v1/cs/configs?dataId=db&group=G"
@@ -174,3 +177,68 @@ async def test_staging_from_the_guide_changes_nothing_in_production(node: Node) 
 
     assert before[0] == ["127.1.0.1"]
     assert await production() == before
+
+
+async def test_staging_cannot_hide_a_registered_machine(node: Node) -> None:
+    body = {"Node": "db", "Address": "127.1.0.1"}
+    await node.send("admin", "PUT /v1/catalog/register", json=body)
+    service = {"Service": {"Service": "web", "Port": 1}}
+    await node.send("a", "PUT /v1/catalog/register", json=body | service)
+
+    host, port = node.server.host_and_port("dns")
+    query = dns.message.make_query("db.node.consul", "A")
+    reply = await dns.asyncquery.udp(query, host, port=port, timeout=TIMEOUT_S)
+    assert [str(each[0]) for each in reply.answer] == ["127.1.0.1"]
+    assert (await node.send("", "GET /v1/catalog/node/db"))["Services"] == {}
+
+
+async def test_denied_change_of_a_machine_names_the_grant(node: Node) -> None:
+    body = {"Node": "db", "Address": "127.1.0.1"}
+    step = {"Node": {"Verb": "set", "Node": body}}
+
+    assert "--operate '*/*'" in await node.send("", "PUT /v1/catalog/register", 403, json=body)
+    assert "--operate '*/*'" in await node.send("", "PUT /v1/txn", 403, json=[step])
+
+
+async def test_operator_without_a_namespace_may_use_any_address(node: Node) -> None:
+    principals = [principal_of(node.server.node, node.tokens[name]) for name in ("", "a")]
+
+    assert [origin_of("127.1.0.1", each) for each in principals] == [ANYWHERE, "127.1.0.1"]
+
+
+@pytest.mark.parametrize(("resolve", "by"), [("*", True), ("a/*", False)])
+async def test_watch_has_authors_if_it_may_operate_all(node: Node, resolve: str, by: bool) -> None:
+    token = await allow(node.server, "ops", operate=("*",), resolve=(resolve,))
+    address = connection_string_for(node.server, token)
+    body = {"host": "127.1.0.1", "port": 1, "ttl": 600}
+
+    async with waypost.connect(address, cache_dir=None) as registry:
+        watch = registry.watch()
+        await watch.ready()
+        await node.send("", "PUT /api/v1/services/web/instances/i", 201, json=body)
+
+        assert bool((await anext(aiter(watch))).by) is by
+
+
+async def test_eureka_builds_one_list_per_environment(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    body = {"host": "127.1.0.1", "port": 1, "ttl": 600}
+    for name in NAMESPACES:
+        await node.send(name, f"PUT /api/v1/services/web{name}/instances/i", 201, json=body)
+        node.tokens[f"{name}2"] = await allow(
+            node.server, f"{name}2", namespace=name, register=("x",), resolve=("*",)
+        )
+    built, build = list[object](), CatalogView._all
+
+    async def counted(view: CatalogView, form: Form) -> list[bytes]:
+        built.append(view)
+        return await build(view, form)
+
+    monkeypatch.setattr(CatalogView, "_all", counted)
+    for name in NAMESPACES:
+        for who, path in product((name, f"{name}2"), ("apps", "apps/delta")):
+            text = await node.send(who, f"GET /eureka/{path}")
+            assert re.findall("<app>(.*?)<", text) == [f"WEB{name.upper()}"]
+
+    assert len(set(built)) == len(NAMESPACES)
