@@ -4,7 +4,7 @@ The facts are the version, the zone, TLS, the protocol, the weight and the named
 in docs/reference/apis/index.md. A field of an API takes precedence over the metadata.
 
 Some tools read an instance, change one field and register the result. A list therefore names its
-additions under ``ADDED_KEY``, and a registration drops them, so that no outdated copy is stored.
+additions under ``_ADDED_KEY``, and a registration drops them, so that no outdated copy is stored.
 """
 
 import re
@@ -15,14 +15,18 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.schemes import SCHEMES, TLS_SCHEMES, scheme_of
+from waypost._protocol.schemes import SCHEMES, declares_tls, scheme_of
 from waypost.model import Instance
 from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX, WEIGHT_MAX
 
-ADDED_KEY: Final = "waypost-added"
-"""The metadata key that lists the added keys and Consul fields, separated by commas."""
-PORT_PREFIX: Final = "port."
-_TAGS, _URLS = "Tags", "TaggedAddresses"
+_ADDED_KEY: Final = "waypost-added"
+"""The metadata key that lists the added keys and Consul fields, separated by commas.
+
+If a split has replaced the weight, the last item is ``weights:LISTED:OWN``. Consul appends the own
+weight for warnings.
+"""
+_PORT_PREFIX: Final = "port."
+_TAGS, _URLS, _WEIGHTS = "Tags", "TaggedAddresses", "weights:"
 _VERSION_TAGS: Final = ("version=", "version:")
 """The prefixes of Kratos, and of Hertz and Kitex."""
 _PORT: Final = re.compile(r"[1-9][0-9]{,4}")
@@ -43,11 +47,11 @@ def facts_of(instance: Instance, *, has_ports: bool = True) -> dict[str, str]:
         facts["zone"] = instance.zone
     if instance.weight is not None:
         facts["weight"] = f"{instance.weight:g}"
-    if scheme_of(instance) in TLS_SCHEMES:
+    if declares_tls(instance):
         facts["secure"] = "true"
     if has_ports:
         for name, port in instance.ports.items():
-            facts[PORT_PREFIX + name] = str(port)
+            facts[_PORT_PREFIX + name] = str(port)
     return facts
 
 
@@ -70,8 +74,17 @@ def additions(instance: Instance, facts: dict[str, str], *, is_own: bool) -> dic
         if is_own and instance.weight == 1 and "weight" not in instance.meta:
             del added["weight"]
     if added:
-        added[ADDED_KEY] = ",".join(added)
+        added[_ADDED_KEY] = ",".join(added)
     return added
+
+
+def equivalent_weight(meta: Mapping[str, str | None], listed: int, *own: float) -> dict[str, str]:
+    """Return the pairs to set in the listed metadata of an instance with an equivalent weight."""
+    return {"weight": str(listed)} | _note(meta, _WEIGHTS + ":".join(map(str, (listed, *own))))
+
+
+def _note(meta: Mapping[str, str | None], *items: str) -> dict[str, str]:
+    return {_ADDED_KEY: ",".join(filter(None, (meta.get(_ADDED_KEY), *items)))}
 
 
 def whole_weight(weight: float | None) -> int:
@@ -88,8 +101,7 @@ def to_consul(
     tags = (f"version={instance.version}",) if needs_tag else ()
     urls: Addresses = _urls_of(instance) if tagged.keys().isdisjoint(SCHEMES) else {}
     if tags or urls:
-        names = meta.get(ADDED_KEY), _TAGS if tags else "", _URLS if urls else ""
-        meta[ADDED_KEY] = ",".join(filter(None, names))
+        meta |= _note(meta, _TAGS if tags else "", _URLS if urls else "")
     return meta, tags, urls
 
 
@@ -113,7 +125,8 @@ def with_facts(instance: Instance) -> Instance:
     listed, tags = instance.meta, instance.tags
     if not listed and not tags:
         return instance
-    meta, weight = without_additions(listed), instance.weight
+    meta = without_additions(listed)
+    weight = next(iter(own_weights(instance.weight, listed)), instance.weight)
     stated = weight_in(listed if weight is None else meta)
     # Clients send a weight of 1 if none is set, and Consul's field has no fractions.
     if stated is not None and weight in (None, 1, whole_weight(stated)):
@@ -132,12 +145,25 @@ def with_facts(instance: Instance) -> Instance:
 
 def without_additions(meta: dict[str, str]) -> dict[str, str]:
     """Return metadata without the keys that a list has added."""
-    if ADDED_KEY not in meta:
+    if _ADDED_KEY not in meta:
         return meta
-    added = {ADDED_KEY, *_added_to(meta)} - {_TAGS, _URLS}
+    added = {_ADDED_KEY, *_added_to(meta)}
+    if own_weights(weight_in(meta), meta):
+        added.add("weight")
     # A client can name any key, but must not remove those that an API or a sync relies on.
-    known = ("version", "zone", "weight", "secure", "kind", PORT_PREFIX, ADDED_KEY)
+    known = ("version", "zone", "weight", "secure", "kind", _PORT_PREFIX, _ADDED_KEY)
     return {key: text for key, text in meta.items() if not (key in added and key.startswith(known))}
+
+
+def own_weights(weight: float | None, meta: Mapping[str, str | None]) -> list[float]:
+    """Return the weights that a split has replaced, unless the client has sent a new ``weight``."""
+    if not (note := (meta.get(_ADDED_KEY) or "").rpartition(",")[2]).startswith(_WEIGHTS):
+        return []
+    try:
+        listed, *own = map(float, note.split(":", 3)[1:])
+    except ValueError:
+        return []
+    return own if weight in (None, listed) and all(0 <= each < 2**31 for each in own) else []
 
 
 def weight_in(meta: Mapping[str, str]) -> float | None:
@@ -151,7 +177,7 @@ def weight_in(meta: Mapping[str, str]) -> float | None:
     return weight if 0 <= weight <= WEIGHT_MAX else None
 
 
-def ports_in(meta: Mapping[str, str], prefix: str = PORT_PREFIX) -> dict[str, int]:
+def ports_in(meta: Mapping[str, str], prefix: str = _PORT_PREFIX) -> dict[str, int]:
     """Return the valid named ports in the metadata."""
     return {
         name: int(text)
@@ -176,7 +202,7 @@ def from_addresses(tagged: Addresses, meta: Mapping[str, str]) -> tuple[Addresse
 
 def _added_to(meta: Mapping[str, str]) -> list[str]:
     # The limit bounds the work for a value that has not been validated.
-    return meta.get(ADDED_KEY, "").split(",", 2 * PORTS_MAX)
+    return meta.get(_ADDED_KEY, "").split(",", 2 * PORTS_MAX)
 
 
 def _version_tag(tags: tuple[str, ...]) -> str | None:

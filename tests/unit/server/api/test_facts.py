@@ -198,3 +198,19 @@ async def test_spring_health_requests_need_no_token(server: LocalServer) -> None
         await server.request(f"/v1/{path}", 403, headers={"x-consul-token": "wrong"})
     for path in ("health/service/web", "catalog/service/web", "catalog/services?index=1"):
         await server.request(f"/v1/{path}", 403)
+
+
+@pytest.mark.parametrize("api", ["consul", "eureka"])
+async def test_copied_metadata_keeps_the_own_weight(server: LocalServer, api: str) -> None:
+    for version in "12":
+        await server.register("web", version, host=HOST, version=version, weight=5)
+    await server.features.routing.set_split("web", {"1": 90, "2": 10})
+    meta = (await read(server, "consul"))["Meta"]
+    for version in "12":
+        await server.registry.deregister("web", version)
+
+    body = SERVICE | {"Meta": meta} if api == "consul" else EUREKA | {"metadata": meta}
+    await write(server, api, body)
+
+    assert stored(server).weight == 5
+    assert not any("weight" in key or "waypost" in key for key in stored(server).meta)

@@ -6,7 +6,7 @@ from tests.support.nodes import running_server
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_preference import IDS, deploy
-from waypost._server.interop.split_meta import SPARE_KEY
+from waypost._server.interop.eureka.bodies import SPARE_KEY
 from waypost._server.sync.backends import eureka
 from waypost._server.sync.backends.consul import _decode_row, _decode_rows, _entry_of
 from waypost._server.sync.backends.waypost import WaypostBackend

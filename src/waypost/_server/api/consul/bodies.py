@@ -15,7 +15,7 @@ import msgspec
 from msgspec import structs
 
 from waypost._protocol.durations import format_duration, parse_go_duration
-from waypost._protocol.facts import from_addresses, with_facts
+from waypost._protocol.facts import from_addresses, own_weights, with_facts
 from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.health_checks import (
     FRAMING,
@@ -35,7 +35,6 @@ from waypost._server.api.consul.names import (
     with_extras,
     without_extras,
 )
-from waypost._server.interop.split_meta import NOTE_KEY, own_meta, own_weights
 from waypost._server.registry.namespaces import full_name
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
@@ -665,12 +664,9 @@ def without_odd_weights(form: ServiceForm) -> ServiceForm:
 
 def _with_own_weights(form: ServiceForm) -> ServiceForm:
     """Restore the instance's own weights if the client has copied the form from a split's list."""
-    if NOTE_KEY not in form.meta:
+    if form.weights is None or len(own := own_weights(form.weights.passing, form.meta)) != 2:
         return form
-    weights = form.weights
-    if weights is not None and len(own := own_weights(weights.passing, form.meta)) == 2:
-        weights = WeightsForm(int(own[0]), int(own[1]))
-    return msgspec.structs.replace(form, weights=weights, meta=own_meta(form.meta))
+    return msgspec.structs.replace(form, weights=WeightsForm(int(own[0]), int(own[1])))
 
 
 def _are_weights(form: ServiceForm) -> bool:
@@ -679,8 +675,7 @@ def _are_weights(form: ServiceForm) -> bool:
 
 def wanted(form: ServiceForm, namespace: str = "") -> WantedService:
     """Validate a service definition, raising the same errors as Consul where possible."""
-    if form.meta:
-        form = _with_own_weights(form)
+    form = _with_own_weights(form)
     name = form.name or form.service
     if not name:
         raise ConsulError(400, "Missing service name")

@@ -20,7 +20,7 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
-from waypost._protocol.facts import to_consul, whole_weight
+from waypost._protocol.facts import equivalent_weight, to_consul, whole_weight
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
@@ -37,7 +37,6 @@ from waypost._server.api.consul.names import (
 )
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.transactions import IMPLIED_REVISION
-from waypost._server.interop.split_meta import listed_meta
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.offers import offers_of
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
@@ -309,10 +308,8 @@ class CatalogView:
         """Render an instance for the catalog endpoints, with an equivalent weight if it has one."""
         shown = self._service(record, is_lookup=is_lookup)
         if weight is not None:
-            shown["Meta"] = {
-                **shown["Meta"],
-                **listed_meta(int(weight), *shown["Weights"].values()),
-            }
+            meta = shown["Meta"]
+            shown["Meta"] = meta | equivalent_weight(meta, int(weight), *shown["Weights"].values())
             shown["Weights"] = dict.fromkeys(shown["Weights"], int(weight))
         return _in_catalog(shown, _created_at(record), record.revision)
 

@@ -44,6 +44,7 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.rows import pack as pack_row
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.interop.eureka.bodies import (
+    SPARE_KEY,
     Action,
     InstanceInfo,
     Status,
@@ -53,7 +54,6 @@ from waypost._server.interop.eureka.bodies import (
     status_of,
 )
 from waypost._server.interop.eureka.names import app_of
-from waypost._server.interop.split_meta import SPARE_KEY
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed
 from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost._server.registry.reads.offers import offers_for

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol import wire
+from waypost._protocol.facts import equivalent_weight
 from waypost._protocol.offers import Candidate, Offer, candidate_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.nacos.namespaces import namespace_for
@@ -26,7 +27,6 @@ from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
-from waypost._server.interop.split_meta import listed_meta
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.views.interface import ReadView
@@ -302,10 +302,8 @@ class HostList:
                     candidates[row] = candidate_of(record)
             yield
         offers = yield from offers_for(rule, list(candidates.values()))
-        rounded, encoded = (
-            offers.rounded(candidates.values()),
-            dict[_Variant, _EncodedHost | None](),
-        )
+        rounded = offers.rounded(candidates.values())
+        encoded: dict[_Variant, _EncodedHost | None] = {}
         for batch in batches(candidates):
             for row, offer in zip(batch, rounded, strict=False):
                 key = row, offer.role == "serving", offer.is_listed, offer.weight
@@ -332,7 +330,8 @@ class HostList:
         if offer.role == "serving" and not host.healthy:
             host = replace(host, healthy=True)
         if offer.is_listed and offer.weight is not None and not is_dubbo(record.instance.meta):
-            metadata = {**(host.metadata or {}), **listed_meta(int(offer.weight), host.weight)}
+            metadata = dict(host.metadata or {})
+            metadata.update(equivalent_weight(metadata, int(offer.weight), host.weight))
             host = replace(host, weight=float(offer.weight), metadata=metadata)
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
         if not host.healthy and is_dubbo(meta):

@@ -37,7 +37,6 @@ from waypost._protocol.host_port import join_host_port
 from waypost._protocol.overrides import maintenance_why
 from waypost._protocol.schemes import declares_tls
 from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
-from waypost._server.interop.split_meta import SPARE_KEY
 from waypost.errors import Invalid, none_of
 from waypost.model import NO_PORT, Health, Instance, Record, validate_instance
 
@@ -50,6 +49,8 @@ RENEWAL_S: Final = 30
 """Eureka's default heartbeat interval."""
 DURATION_S: Final = 90
 """Eureka's default lease duration."""
+SPARE_KEY: Final = "waypost-split-spare"
+"""The metadata key that explains why a spare is listed as ``UNKNOWN``."""
 DATA_CENTER: Final = "MyOwn"
 AMAZON: Final = "Amazon"
 CLASS: Final = "@class"

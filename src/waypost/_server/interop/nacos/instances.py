@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.commands import WHY_NOT_ENABLED
-from waypost._protocol.facts import additions, facts_of, with_facts
+from waypost._protocol.facts import additions, facts_of, own_weights, with_facts
 from waypost._protocol.schemes import SCHEMES, scheme_of
 from waypost._server.interop.nacos.names import (
     BRACKETS_KEY,
@@ -24,7 +24,6 @@ from waypost._server.interop.nacos.names import (
     PUBLIC,
     NacosName,
 )
-from waypost._server.interop.split_meta import own_meta, own_weights
 from waypost.model import (
     AS_OF_KEY,
     NACOS_NAME_KEY,
@@ -80,7 +79,7 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
     @property
     def own_weight(self) -> float:
         """The weight to store, which is not the split's weight of a host copied from a list."""
-        weight = (own_weights(self.weight, self.metadata) or [self.weight])[0]
+        weight = (own_weights(self.weight, self.metadata or {}) or [self.weight])[0]
         return min(weight, float(WEIGHT_MAX))
 
 
@@ -122,7 +121,7 @@ def id_of(name: NacosName, host: Host) -> InstanceId:
 def meta_of(metadata: Mapping[str, str | None] | None) -> dict[str, str]:
     """Return a Nacos instance's metadata, without null values and reserved keys."""
     pairs = (metadata or {}).items()
-    return own_meta({k: v for k, v in pairs if k and v is not None and k not in _RESERVED_KEYS})
+    return {k: v for k, v in pairs if k and v is not None and k not in _RESERVED_KEYS}
 
 
 def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:

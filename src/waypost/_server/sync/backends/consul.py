@@ -22,7 +22,6 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.facts import from_addresses, ports_in, to_consul, whole_weight
-from waypost._server.interop.split_meta import own_meta, own_weights
 from waypost._server.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
 from waypost._server.sync.http_backend import HttpBackend, paced, refusal
 from waypost._server.sync.location import Location
@@ -298,10 +297,6 @@ class ConsulBackend(HttpBackend):
 
 def _entry_of(row: _Row) -> BackendEntry:
     service, node, meta = row.service, row.node, dict(row.service.meta or {})
-    passing: float = service.weights.passing if service.weights else 1
-    # The source may be Waypost's own Consul API, which lists the weights of a split.
-    passing = (own_weights(passing, meta) or [passing])[0]
-    meta = own_meta(meta)
     is_copy = node.node == NODE and MARK in meta
     tagged = {name: (at.address, at.port) for name, at in (service.tagged_addresses or {}).items()}
     # A copy has its ports in the metadata, because Consul has had the field only since 1.22.
@@ -313,7 +308,7 @@ def _entry_of(row: _Row) -> BackendEntry:
         service.address or node.address,
         service.port or NO_PORT,
         meta,
-        weight=float(passing),
+        weight=float(service.weights.passing if service.weights else 1),
         zone=locality.zone if locality else "",
         tags=service.tags or (),
         ports=ports | {each.name: each.port for each in service.ports or ()},

@@ -122,4 +122,4 @@ async def test_copying_a_listed_service_keeps_its_own_weights(server: LocalServe
     await server.features.routing.clear("web")
     assert await weights(server) == {"a": 7, "b": 9, "c": 3, "d": 5}
     assert (await weights(server, kind="Warning"))["a"] == 2
-    assert "waypost-split-weight" not in (await server.request(WEB)).text
+    assert "weights:" not in (await server.request(WEB)).text
