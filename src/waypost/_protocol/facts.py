@@ -83,6 +83,11 @@ def equivalent_weight(meta: Mapping[str, str | None], listed: int, *own: float) 
     return {"weight": str(listed)} | _note(meta, _WEIGHTS + ":".join(map(str, (listed, *own))))
 
 
+def default_weight(meta: Mapping[str, str | None]) -> dict[str, str]:
+    """Return the pairs to set in listed metadata that must state a weight of 1."""
+    return {} if "weight" in meta else {"weight": "1"} | _note(meta, "weight")
+
+
 def _note(meta: Mapping[str, str | None], *items: str) -> dict[str, str]:
     return {_ADDED_KEY: ",".join(filter(None, (meta.get(_ADDED_KEY), *items)))}
 

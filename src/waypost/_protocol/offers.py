@@ -81,6 +81,8 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
     """The instance's part of the calls, which is 0 unless it is serving."""
     weight: float | None
     """The equivalent weight up to ``HEAVIEST``, or None if the own weights give the fractions."""
+    must_state_weight: bool = False
+    """True for a default weight beside a higher one. Kratos counts a missing weight as 100."""
 
     @property
     def exact_weight(self) -> int:
@@ -149,7 +151,8 @@ class Offers(dict[Candidate, Offer]):
         is_serving = role == "serving" and each.version in self._serving
         fraction = self._fraction(each.version, each.weight) if is_serving else 0.0
         weight = HEAVIEST * fraction / self._largest if len(self.shares) > 1 else None
-        offer = self[each] = Offer(role, is_listed, fraction, weight)
+        must_state_weight = weight is None and each.weight == 1 and 0 < fraction < self._largest
+        offer = self[each] = Offer(role, is_listed, fraction, weight, must_state_weight)
         return offer
 
     def rounded(self, candidates: Iterable[Candidate]) -> Iterator[Offer]:

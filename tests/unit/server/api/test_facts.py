@@ -200,6 +200,19 @@ async def test_spring_health_requests_need_no_token(server: LocalServer) -> None
         await server.request(f"/v1/{path}", 403)
 
 
+@pytest.mark.parametrize("api", ["consul", "nacos"])
+async def test_default_weight_is_listed_beside_a_higher_one(server: LocalServer, api: str) -> None:
+    await write(server, api, SERVICE if api == "consul" else {})
+    await read(server, "nacos")  # The cached host must not be reused.
+
+    await server.register("web", "heavy", host=HOST, weight=9)
+
+    entries = await get(server, "/v1/health/service/web")
+    hosts = (await get(server, "/nacos/v1/ns/instance/list?serviceName=web"))["hosts"]
+    assert {each["Service"]["Meta"].get("weight") for each in entries} == {"1", "9"}
+    assert {each["metadata"].get("weight") for each in hosts} == {"1", "9"}
+
+
 @pytest.mark.parametrize("api", ["consul", "eureka"])
 async def test_copied_metadata_keeps_the_own_weight(server: LocalServer, api: str) -> None:
     for version in "12":

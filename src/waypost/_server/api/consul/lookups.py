@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.facts import default_weight
 from waypost._protocol.offers import Candidate, Offer, candidate_of
 from waypost._server.api.consul.call import Call, encode_json
 from waypost._server.api.consul.catalog_view import CatalogView, Render, is_passing
@@ -84,9 +85,12 @@ class Lookup(msgspec.Struct, frozen=True):
             if not offer.is_listed:
                 return b""
             weight = each.weight if offer.weight is None else offer.weight
-            if weight is None and not each.is_suspect:
+            if weight is None and not each.is_suspect and not offer.must_state_weight:
                 return each.json
-            return encoded(self.render(each.view, unpack(each.row), weight))
+            entry = self.render(each.view, unpack(each.row), weight)
+            if offer.must_state_weight and (service := entry.get("Service")):
+                service["Meta"] = service["Meta"] | default_weight(service["Meta"])
+            return encoded(entry)
 
         return await json_array(map(listed, selected, offers.rounded(candidates)))
 

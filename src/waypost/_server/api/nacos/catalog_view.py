@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol import wire
-from waypost._protocol.facts import equivalent_weight
+from waypost._protocol.facts import default_weight, equivalent_weight
 from waypost._protocol.offers import Candidate, Offer, candidate_of
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.nacos.namespaces import namespace_for
@@ -39,7 +39,7 @@ from waypost._server.runtime.chunking import (
     is_large,
 )
 from waypost.errors import Invalid
-from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, Revision, ServiceName
+from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, Revision, Role, ServiceName
 
 POLL_MS: Final = 3_000
 """The interval at which HTTP clients are asked to poll for changes.
@@ -90,8 +90,8 @@ class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
     is_listed: bool
 
 
-_Variant = tuple[Row, bool, bool, float | None]
-"""A row, whether it is serving, whether it is listed, and its equivalent weight."""
+_Variant = tuple[Row, Role, bool, float | None, bool]
+"""A row, and the fields of its offer that affect the encoding."""
 
 
 class _Budget:
@@ -306,7 +306,7 @@ class HostList:
         encoded: dict[_Variant, _EncodedHost | None] = {}
         for batch in batches(candidates):
             for row, offer in zip(batch, rounded, strict=False):
-                key = row, offer.role == "serving", offer.is_listed, offer.weight
+                key = row, offer.role, offer.is_listed, offer.weight, offer.must_state_weight
                 encoded[key] = self._encoded.get(key) or self._encode(unpack(row), offer)
             yield
         if self._catalog_revision > began:
@@ -329,10 +329,12 @@ class HostList:
         host = host_of(self.name, record)
         if offer.role == "serving" and not host.healthy:
             host = replace(host, healthy=True)
-        if offer.is_listed and offer.weight is not None and not is_dubbo(record.instance.meta):
-            metadata = dict(host.metadata or {})
-            metadata.update(equivalent_weight(metadata, int(offer.weight), host.weight))
-            host = replace(host, weight=float(offer.weight), metadata=metadata)
+        if offer.is_listed and not is_dubbo(listed := host.metadata or {}):
+            if offer.weight is not None:
+                pairs = equivalent_weight(listed, int(offer.weight), host.weight)
+                host = replace(host, weight=float(offer.weight), metadata={**listed, **pairs})
+            elif offer.must_state_weight:
+                host = replace(host, metadata={**listed, **default_weight(listed)})
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
         if not host.healthy and is_dubbo(meta):
             # Omit an unhealthy Dubbo host, because Dubbo 3.3 ignores the health flag and would
