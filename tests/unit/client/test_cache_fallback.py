@@ -191,7 +191,7 @@ async def test_cached_service_of_another_site_is_called_without_the_registry(
     async with scripted() as node, provider() as port:
         node.is_silent = True
         cached = [record("far", host="127.0.0.1", port=port)]
-        address = await fill_cache(tmp_path, [node], cached, "invalid/orders")
+        address = await fill_cache(tmp_path, [node], cached, "orders.invalid")
         async with (
             connect(address, cache_dir=tmp_path) as registry,
             httpx.AsyncClient(transport=AsyncTransport(Balancer(registry)), timeout=30) as client,

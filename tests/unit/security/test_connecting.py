@@ -50,6 +50,7 @@ async def relayed(server: LocalServer, packets: int) -> AsyncIterator[str]:
         yield f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
 
 
+@pytest.mark.virtual_time
 async def test_client_connects_and_reconnects_with_three_packets_and_one_entry(
     server: LocalServer,
 ) -> None:

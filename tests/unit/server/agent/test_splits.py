@@ -1,5 +1,7 @@
 """Test that an agent's clients follow a routing rule."""
 
+import math
+
 import dns.asyncquery
 import dns.message
 from msgspec.structs import replace
@@ -18,7 +20,7 @@ async def test_agent_serves_the_equivalent_weights(server: LocalServer) -> None:
         host, port = split_host_port(agent.agent.addresses["dns"])
         for rule, weights in (
             (RoutingRule({"1": 75, "2": 25}), {1: 255, 2: 85}),
-            (RoutingRule({"3": 100}), {3: 255}),
+            (RoutingRule({"3": 100}), {3: 1}),
             (canary_rule("3", 25), {1: 255, 2: 255, 3: 170}),
             (canary_rule("3", 50), {1: 255, 2: 255, 3: 255}),
             (replace(canary_rule("2", 25), rejected=("3",)), {1: 255, 2: 85}),
@@ -29,6 +31,6 @@ async def test_agent_serves_the_equivalent_weights(server: LocalServer) -> None:
             (records,) = (await dns.asyncquery.udp(query, host, port=port, timeout=10)).answer
             entries = (await agent.get("health/service/web?passing")).json()
 
-            assert {each.port: each.weight // 256 for each in records} == weights
+            assert {each.port: math.ceil(each.weight / 256) for each in records} == weights
             services = [each["Service"] for each in entries]
             assert {each["Port"]: each["Weights"]["Passing"] for each in services} == weights

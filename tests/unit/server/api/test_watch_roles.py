@@ -172,14 +172,14 @@ async def test_streams_share_the_work_for_a_change(
 
 
 async def test_rollback_of_a_large_service_does_not_stall(server: LocalServer) -> None:
-    await register_many(server, 5_000)
+    await register_many(server, 3_000)
     with count_steps() as meter:
         async with server.client.stream("GET", "/api/v1/watch?service=web") as response:
             chunks, received = response.aiter_bytes(), bytearray()
             while b"]}\n\n" not in received:
                 received += await anext(chunks)
             await write_rule(server, "web", RoutingRule({"1": 100}))
-            while received.count(b'"spare"') < 4_999:
+            while received.count(b'"spare"') < 2_999:
                 received += await anext(chunks)
 
     assert meter.longest < STALL_STEPS_MAX

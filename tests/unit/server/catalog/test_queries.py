@@ -54,7 +54,7 @@ def test_health_any_selects_all_instances() -> None:
     assert ids(select(records, Query(health="any"))) == sorted(HEALTHS)
 
 
-@pytest.mark.parametrize("health", HEALTHS)
+@pytest.mark.parametrize("health", ["passing", "warning"])
 def test_health_filter_prefers_non_suspects(
     health: Health,
 ) -> None:

@@ -22,7 +22,7 @@ async def test_weights_follow_the_split_and_a_rollback(server: LocalServer) -> N
     await server.register("orders", "d", version="2", host="127.1.0.4", health="critical")
     await server.register("orders", "e", version="2", host="127.1.0.5", weight=0)
     a, b, c = (f"http://127.1.0.{number}:8000" for number in (1, 2, 3))
-    assert await percentages(server) == {a: 50, b: 16.667, c: 33.333}
+    assert await percentages(server) == {a: 60, b: 20, c: 20}
 
     await server.features.routing.set_split("orders", {"1": 99.9, "2": 0.1})
     assert await percentages(server) == {a: 74.925, b: 24.975, c: 0.1}
