@@ -56,7 +56,11 @@ def locality(version: str, successes: int, errors: int = 0, site: str = "") -> d
 
 
 def load_report(
-    clusters: dict[str, list[dict[str, Any]]], *, dropped: int = 0, user_agent: str = "gRPC Go"
+    clusters: dict[str, list[dict[str, Any]]],
+    *,
+    dropped: int = 0,
+    user_agent: str = "gRPC Go",
+    node_cluster: str = "",
 ) -> bytes:
     """Encode a load report that covers five seconds."""
     stats = [
@@ -68,5 +72,5 @@ def load_report(
         }
         for name, localities in clusters.items()
     ]
-    node = {"id": "web", "user_agent_name": user_agent}
+    node = {"id": "web", "user_agent_name": user_agent, "cluster": node_cluster}
     return bytes(lrs_pb2.LoadStatsRequest(node=node, cluster_stats=stats).SerializeToString())

@@ -401,3 +401,12 @@ def test_resources_ask_for_load_reports_and_name_the_cluster_in_each_route() -> 
     (host,) = route_pb2.RouteConfiguration.FromString(routes).virtual_hosts
     names = {route.name.removesuffix(":marked") for route in host.routes}
     assert names == {"waypost:orders", "waypost:orders:h2"}
+
+
+async def test_load_report_counts_in_the_namespace_of_its_node(node: Node) -> None:
+    await node.server.register("staging/orders", "a", host="127.1.0.1")
+    message = load_report({"orders:grpc": [locality("", 1)]}, node_cluster="namespace:staging")
+
+    assert await node.send(LOAD_REPORTS, message) == grpc.StatusCode.OK
+
+    assert [list(report.calls) for report in node.reports] == [["staging/orders"]]
