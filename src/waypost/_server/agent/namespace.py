@@ -4,8 +4,12 @@ The nodes translate the names, so the cache and the journal contain the short na
 These names would refer to other services after a change of the namespace.
 """
 
+import logging
+
 from waypost._server.agent.cache import Cache, Origin
 from waypost._server.agent.journal import Journal
+
+log = logging.getLogger("waypost.agent")
 
 
 class AgentNamespace:
@@ -16,6 +20,7 @@ class AgentNamespace:
         self.name = self._configured = configured
         """The namespace, or "" if the agent has none or no node has reported it yet."""
         self._token_hash, self._cache, self._journal = token_hash, cache, journal
+        self._has_warned = False
         if configured:
             self.learn("")
         elif cache.origin and cache.origin.namespace and cache.origin.token_hash != token_hash:
@@ -27,3 +32,15 @@ class AgentNamespace:
         self.name = self._configured or of_identity
         self._cache.set_origin(Origin(self.name, None if self._configured else self._token_hash))
         self._journal.use_namespace(self.name)
+
+    def warn_if_foreign(self, of_identity: str) -> None:
+        """Explain once why DNS will refuse names, because a DNS reply cannot."""
+        if self.name != of_identity and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "The agent uses the namespace %r, but its identity does not, so DNS refuses the "
+                "services there unless a grant names them. Create the agent's identity with "
+                "'waypost allow NAME --agent MACHINE --namespace %s'.",
+                self.name,
+                self.name,
+            )

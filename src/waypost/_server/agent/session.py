@@ -393,6 +393,8 @@ class AgentSession:
         self.changes, self._is_open = self._state.changes, not self.is_leaving
         self._accepted_by = connection.welcome.cluster
         self.namespace.learn(self._state.namespace)
+        if (registry := connection.registry) and (registry.token or registry.jwt_file):
+            self.namespace.warn_if_foreign(self._state.namespace)
         self._is_state_new.set()
 
     # Checks

@@ -312,3 +312,19 @@ async def test_clients_follow_a_change_of_the_identity(
 
         assert await health(agent, "ratings") == [("ratings", 2)]
         assert await agent.lookup("ratings.service.consul") == PROD
+
+
+@pytest.mark.parametrize(("of_identity", "count"), [("", 1), ("staging", 0)])
+async def test_agent_warns_if_its_identity_lacks_the_namespace(
+    of_identity: str,
+    count: int,
+    server: LocalServer,
+    relay: Relay,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    own = await agent_token(server, namespace=of_identity)
+
+    async with running(through(relay, server, own), namespace="staging") as agent:
+        assert await agent.lookup("ratings.service.consul") == ("REFUSED" if count else STAGING)
+
+    assert caplog.text.count("--agent MACHINE --namespace staging") == count
