@@ -22,7 +22,7 @@ from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX, WEIGHT_MAX
 _ADDED_KEY: Final = "waypost-added"
 """The metadata key that lists the added keys and Consul fields, separated by commas.
 
-If a split has replaced the weight, the last item is ``weights:LISTED:OWN``. Consul appends the own
+If a list has replaced the weight, the last item is ``weights:LISTED:OWN``. Consul appends the own
 weight for warnings.
 """
 _PORT_PREFIX: Final = "port."
@@ -98,16 +98,21 @@ def whole_weight(weight: float | None) -> int:
 
 
 def to_consul(
-    instance: Instance, tagged: Mapping[str, object], *, is_own: bool, has_tag: bool
+    instance: Instance, tagged: Mapping[str, object], *, is_own: bool
 ) -> tuple[dict[str, str], tuple[str, ...], Addresses]:
     """Return the metadata, the tags and the tagged addresses to add to a Consul service."""
     meta = additions(instance, facts_of(instance, has_ports=False), is_own=is_own)
-    needs_tag = has_tag and instance.version and _version_tag(instance.tags) is None
-    tags = (f"version={instance.version}",) if needs_tag else ()
+    tags = added_tags(instance)
     urls: Addresses = _urls_of(instance) if tagged.keys().isdisjoint(SCHEMES) else {}
     if tags or urls:
         meta |= _note(meta, _TAGS if tags else "", _URLS if urls else "")
     return meta, tags, urls
+
+
+def added_tags(instance: Instance) -> tuple[str, ...]:
+    """Return the tag for the version, unless the instance has one."""
+    needs_tag = instance.version and _version_tag(instance.tags) is None
+    return (f"version={instance.version}",) if needs_tag else ()
 
 
 def _urls_of(instance: Instance) -> Addresses:
@@ -161,7 +166,7 @@ def without_additions(meta: dict[str, str]) -> dict[str, str]:
 
 
 def own_weights(weight: float | None, meta: Mapping[str, str | None]) -> list[float]:
-    """Return the weights that a split has replaced, unless the client has sent a new ``weight``."""
+    """Return the weights that a list has replaced, unless the client has sent a new ``weight``."""
     if not (note := (meta.get(_ADDED_KEY) or "").rpartition(",")[2]).startswith(_WEIGHTS):
         return []
     try:

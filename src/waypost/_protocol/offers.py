@@ -83,6 +83,8 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
     """The equivalent weight up to ``HEAVIEST``, or None if the own weights give the fractions."""
     must_state_weight: bool = False
     """True for a default weight beside a higher one. Kratos counts a missing weight as 100."""
+    scaled_weight: int | None = None
+    """Replaces the own weight where only integers are allowed, if rounding would change ratios."""
 
     @property
     def exact_weight(self) -> int:
@@ -96,6 +98,7 @@ class _Weights(msgspec.Struct, gc=False):
     count: int = 0
     total: float = 0.0
     heaviest: float = 0.0
+    has_fractions: bool = False
 
 
 class Offers(dict[Candidate, Offer]):
@@ -129,6 +132,7 @@ class Offers(dict[Candidate, Offer]):
                 weights.count += count
                 weights.total += count * each.weight
                 weights.heaviest = max(weights.heaviest, each.weight)
+                weights.has_fractions |= each.weight % 1 != 0
                 if each.contact == _HEALTHY:
                     self._healthy.add(self._peers_of(each.version))
 
@@ -152,7 +156,10 @@ class Offers(dict[Candidate, Offer]):
         fraction = self._fraction(each.version, each.weight) if is_serving else 0.0
         weight = HEAVIEST * fraction / self._largest if len(self.shares) > 1 else None
         must_state_weight = weight is None and each.weight == 1 and 0 < fraction < self._largest
-        offer = self[each] = Offer(role, is_listed, fraction, weight, must_state_weight)
+        scaled = None
+        if weight is None and 0 < fraction < 1 and self._has_fractions:
+            scaled = max(1, round(HEAVIEST * fraction / self._largest))
+        offer = self[each] = Offer(role, is_listed, fraction, weight, must_state_weight, scaled)
         return offer
 
     def rounded(self, candidates: Iterable[Candidate]) -> Iterator[Offer]:
@@ -190,6 +197,10 @@ class Offers(dict[Candidate, Offer]):
     @cached_property
     def _total(self) -> float:
         return sum(weights.total for weights in self._serving.values())
+
+    @cached_property
+    def _has_fractions(self) -> bool:
+        return any(weights.has_fractions for weights in self._serving.values())
 
     @cached_property
     def _largest(self) -> float:

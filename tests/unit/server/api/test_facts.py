@@ -227,3 +227,34 @@ async def test_copied_metadata_keeps_the_own_weight(server: LocalServer, api: st
 
     assert stored(server).weight == 5
     assert not any("weight" in key or "waypost" in key for key in stored(server).meta)
+
+
+@pytest.mark.parametrize("api", ["consul", "nacos"])
+async def test_fractional_weights_keep_their_ratio(server: LocalServer, api: str) -> None:
+    await write(server, "nacos", {"weight": 0.1})
+    await read(server, "nacos")  # The cached host must not be reused.
+    await write(server, "nacos", {"weight": 0.9, "port": PORT + 1})
+
+    services = [each["Service"] for each in await get(server, "/v1/health/service/web")]
+    hosts = (await get(server, "/nacos/v1/ns/instance/list?serviceName=web"))["hosts"]
+    assert {s["Weights"]["Passing"]: s["Meta"]["weight"] for s in services} == {
+        28: "28",
+        255: "255",
+    }
+    assert {h["weight"]: h["metadata"]["weight"] for h in hosts} == {0.1: "28", 0.9: "255"}
+
+    for record in list(server.registry.unfiltered.catalog.records("web")):
+        await server.registry.deregister("web", record.instance.id)
+    await write(server, api, services[0] if api == "consul" else hosts[0])
+    assert stored(server).weight == 0.1
+    assert stored(server).meta.keys().isdisjoint({"weight", "waypost-added"})
+
+
+@pytest.mark.parametrize(("source", "tags"), [("native", ["version=2"]), ("consul-meta", [])])
+async def test_catalog_has_the_version_tag_of_other_apis(
+    server: LocalServer, source: str, tags: list[str]
+) -> None:
+    await write(server, *SOURCES[source])
+
+    assert (await get(server, "/v1/catalog/services"))["web"] == tags
+    assert (await get(server, "/v1/catalog/service/web"))[0]["ServiceTags"] == tags

@@ -30,6 +30,7 @@ from typing import Final, Protocol
 
 from waypost._client.rng import random
 from waypost._protocol.key_names import full_key
+from waypost._server.api.consul.catalog_view import listed_tags
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.catalog.rows import Records
@@ -614,7 +615,7 @@ async def tags_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
     """Return the service's display name and the sorted tags of all its instances."""
     tags, oldest = set[str](), list[Record]()
     async for record in cooperatively(catalog.records(name)):
-        tags.update(record.instance.tags)
+        tags.update(listed_tags(record))
         if not oldest or record.instance.incarnation < oldest[0].instance.incarnation:
             oldest = [record]
     return listed_name(name, oldest), tuple(sorted(tags))

@@ -663,10 +663,12 @@ def without_odd_weights(form: ServiceForm) -> ServiceForm:
 
 
 def _with_own_weights(form: ServiceForm) -> ServiceForm:
-    """Restore the instance's own weights if the client has copied the form from a split's list."""
+    """Restore the instance's own weights if the client has copied the form from a lookup."""
     if form.weights is None or len(own := own_weights(form.weights.passing, form.meta)) != 2:
         return form
-    return msgspec.structs.replace(form, weights=WeightsForm(int(own[0]), int(own[1])))
+    # The field cannot hold a fraction, which ``with_facts`` restores from the listed weight.
+    passing = max(form.weights.passing, 1) if own[0] % 1 else int(own[0])
+    return msgspec.structs.replace(form, weights=WeightsForm(passing, int(own[1])))
 
 
 def _are_weights(form: ServiceForm) -> bool:

@@ -20,7 +20,7 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
-from waypost._protocol.facts import equivalent_weight, to_consul, whole_weight
+from waypost._protocol.facts import added_tags, equivalent_weight, to_consul, whole_weight
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
@@ -308,8 +308,9 @@ class CatalogView:
         """Render an instance for the catalog endpoints, with an equivalent weight if it has one."""
         shown = self._service(record, is_lookup=is_lookup)
         if weight is not None:
-            meta = shown["Meta"]
-            shown["Meta"] = meta | equivalent_weight(meta, int(weight), *shown["Weights"].values())
+            meta, (passing, warning) = shown["Meta"], shown["Weights"].values()
+            own = record.instance.weight or passing
+            shown["Meta"] = meta | equivalent_weight(meta, int(weight), own, warning)
             shown["Weights"] = dict.fromkeys(shown["Weights"], int(weight))
         return _in_catalog(shown, _created_at(record), record.revision)
 
@@ -351,7 +352,7 @@ class CatalogView:
             for name, each in extras.tagged.items()
         }
         if is_lookup or not is_own:
-            meta, tags, urls = to_consul(instance, tagged, is_own=is_own, has_tag=is_lookup)
+            meta, tags, urls = to_consul(instance, tagged, is_own=is_own)
             if meta:
                 shown["Meta"], shown["Tags"] = shown["Meta"] | meta, instance.tags + tags
             for name, (url, number) in urls.items():
@@ -510,7 +511,7 @@ def _synthetic_check(
         "Output": output,
         "ServiceID": "" if instance is None else service_id_of(instance),
         "ServiceName": "" if instance is None else shown_name(instance, namespace),
-        "ServiceTags": () if instance is None else instance.tags,
+        "ServiceTags": () if record is None else listed_tags(record),
         "Type": "",
         "Interval": "",
         "Timeout": "",
@@ -577,6 +578,11 @@ def _is_from_consul(record: Record) -> bool:
     list, and would try to remove every addition.
     """
     return bool(record.instance.node) and not record.session and not record.site
+
+
+def listed_tags(record: Record) -> tuple[str, ...]:
+    """Return the tags that the catalog shows for an instance."""
+    return record.instance.tags + (() if _is_from_consul(record) else added_tags(record.instance))
 
 
 def is_passing(entry: Mapping[str, Any]) -> bool:

@@ -84,7 +84,7 @@ class Lookup(msgspec.Struct, frozen=True):
         def listed(each: _Selected, offer: Offer) -> bytes:
             if not offer.is_listed:
                 return b""
-            weight = each.weight if offer.weight is None else offer.weight
+            weight = (offer.scaled_weight or each.weight) if offer.weight is None else offer.weight
             if weight is None and not each.is_suspect and not offer.must_state_weight:
                 return each.json
             entry = self.render(each.view, unpack(each.row), weight)

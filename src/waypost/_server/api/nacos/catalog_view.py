@@ -90,7 +90,7 @@ class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
     is_listed: bool
 
 
-_Variant = tuple[Row, Role, bool, float | None, bool]
+_Variant = tuple[Row, Role, bool, float | None, bool, int | None]
 """A row, and the fields of its offer that affect the encoding."""
 
 
@@ -306,7 +306,8 @@ class HostList:
         encoded: dict[_Variant, _EncodedHost | None] = {}
         for batch in batches(candidates):
             for row, offer in zip(batch, rounded, strict=False):
-                key = row, offer.role, offer.is_listed, offer.weight, offer.must_state_weight
+                weights = offer.weight, offer.must_state_weight, offer.scaled_weight
+                key = row, offer.role, offer.is_listed, *weights
                 encoded[key] = self._encoded.get(key) or self._encode(unpack(row), offer)
             yield
         if self._catalog_revision > began:
@@ -333,6 +334,9 @@ class HostList:
             if offer.weight is not None:
                 pairs = equivalent_weight(listed, int(offer.weight), host.weight)
                 host = replace(host, weight=float(offer.weight), metadata={**listed, **pairs})
+            elif offer.scaled_weight:
+                pairs = equivalent_weight(listed, offer.scaled_weight, host.weight)
+                host = replace(host, metadata={**listed, **pairs})
             elif offer.must_state_weight:
                 host = replace(host, metadata={**listed, **default_weight(listed)})
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER

@@ -339,7 +339,7 @@ def _id_of(copy: BackendEntry) -> str:
 def _service_of(copy: BackendEntry) -> _Service:
     instance = copy.instance
     meta = flat_meta(replace(instance, tags=()))
-    added, tags, urls = to_consul(replace(instance, meta=meta), {}, is_own=False, has_tag=True)
+    added, tags, urls = to_consul(replace(instance, meta=meta), {}, is_own=False)
     return _Service(
         _id_of(copy),
         copy.written_service,
