@@ -2,8 +2,8 @@
 
 All environments share the files of ``service_cache``, which are stored under full names. One more
 file per registry has the default namespace of each credential. It is written before any service,
-but only once namespaces are in use. If the file is missing, no credential is therefore known to
-have a namespace, and a new token can use the cache.
+but only once namespaces or site names are in use. If the file is missing, no credential is
+therefore known to have a namespace, and a new token can use the cache.
 """
 
 import os
@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.service_hosts import DEFAULT_SITE
 from waypost._protocol.wire import Welcome
 
 CREDENTIALS_MAX: Final = 256
@@ -24,6 +25,7 @@ CREDENTIALS_MAX: Final = 256
 class _Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_namespaces: bool
     by_credential: dict[str, str]
+    only_site: str = DEFAULT_SITE
 
 
 _decode: Final = msgspec.msgpack.Decoder(_Content).decode
@@ -37,23 +39,27 @@ class RememberedNames:
         self._latest: _Content | None = None
         self._written: _Content | None = None
         self._exists = False
+        self.only_site = DEFAULT_SITE
+        """The name of the local site, or "" if it has linked sites."""
 
     def recall(self, registry: ConnectionString | None) -> str | None:
         """Return the namespace of a credential's identity, or None if unknown."""
         content = self._read()
         if content is None:
             return ""
-        self._exists = True
+        self._exists, self.only_site = True, content.only_site
         if not content.has_namespaces:
             return ""
         return content.by_credential.get(_credential_key(registry))
 
     def remember(self, registry: ConnectionString | None, welcome: Welcome) -> None:
         """Store the facts of a handshake for the next ``write``."""
-        if self._path is not None and (welcome.has_namespaces or self._exists):
+        self.only_site = "" if welcome.sites else welcome.site
+        self._exists |= welcome.has_namespaces or self.only_site != DEFAULT_SITE
+        if self._path is not None and self._exists:
             key = _credential_key(registry)
             own = {key: welcome.namespace} if key else {}
-            self._latest = _Content(welcome.has_namespaces, own)
+            self._latest = _Content(welcome.has_namespaces, own, self.only_site)
 
     def write(self) -> None:
         """Update the file. The caller must hold the lock of the directory.
@@ -70,7 +76,9 @@ class RememberedNames:
         known = before.by_credential.items() if before and latest.has_namespaces else ()
         entries = [each for each in known if each[0] not in latest.by_credential]
         entries += latest.by_credential.items()
-        content = _Content(latest.has_namespaces, dict(entries[-CREDENTIALS_MAX:]))
+        content = _Content(
+            latest.has_namespaces, dict(entries[-CREDENTIALS_MAX:]), latest.only_site
+        )
         beside = self._path.with_suffix(f".{os.getpid()}.tmp")
         try:
             beside.touch(mode=0o600)

@@ -16,6 +16,8 @@ from waypost.model import written_name
 
 DOMAINS: Final = ("consul", "waypost")
 """The domains that every registry serves."""
+DEFAULT_SITE: Final = "dc1"
+"""Consul's default name for a datacenter."""
 
 _SITE: Final = r"(?:\.(?!(?:node|addr|ns)(?:\.|$))(?P<site>[^.]+)(?:\.dc)?)?"
 _LONG_FORM: Final = re.compile(

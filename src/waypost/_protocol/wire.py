@@ -20,6 +20,7 @@ from waypost._protocol.problems import NodeProblem
 from waypost._protocol.readiness import ReadyRequest, ReadyStatus
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.service_hosts import DEFAULT_SITE
 from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.versions import Build
 from waypost.errors import repr_without
@@ -295,6 +296,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The default namespace of the connection's identity, or "" if it has none."""
     has_namespaces: bool = False
     """Whether any identity or trust rule has a default namespace."""
+    site: str = DEFAULT_SITE
+    """The name of the local site."""
 
 
 class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):

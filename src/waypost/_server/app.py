@@ -329,6 +329,7 @@ class Server:
             settings = NodeSettings(
                 address="" if advertised in _ALL_ADDRESSES else address,
                 public_host=_public_host(config.host, advertised),
+                site=config.datacenter.lower(),
                 keys_bytes_max=config.keys_bytes_max,
                 runs_scripts=config.check_scripts,
                 collects_traffic=config.traffic,

@@ -282,6 +282,39 @@ async def test_transport_accepts_the_dns_names(cluster: Cluster, name: str) -> N
                 assert (await call("GET", f"http://add.rpc.{end}/")).status == 200
 
 
+@pytest.mark.parametrize("site", ["dc1", "east"])
+@pytest.mark.parametrize("domain", ["waypost", "consul", "consul:{}"])
+async def test_host_may_name_the_only_site(
+    tmp_path: Path, site: str, domain: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in "route", "service_names":
+        monkeypatch.setattr(f"waypost.integrations._outbound.{module}.is_machine", lambda _: False)
+    async with (
+        running_server(datacenter=site) as node,
+        relay_to(node.native_address) as link,
+        replicas(count=1) as servers,
+    ):
+        await node.register("web", "a", host="127.0.0.1", port=servers.ports[0])
+        url = f"http://web.service.{site}.{domain.format(servers.ports[0])}/"
+        for _ in "connected", "cached":
+            async with (
+                waypost.connect(link.address, cache_dir=tmp_path) as client,
+                caller(next(iter(CALLERS)), waypost.Balancer(client)) as call,
+            ):
+                assert (await call("GET", url)).status == 200
+            link.cut()
+
+
+async def test_grpc_target_may_name_only_a_real_site(cluster: Cluster) -> None:
+    async with grpc_replicas() as servers:
+        await cluster.register("dev/web", "a", servers.ports[0])
+        client = await cluster.client(cluster.address(await cluster.token("dev")))
+        balancer = waypost.Balancer(client)
+
+        assert await call_grpc("aio", balancer, "Post", "web.service.dc1.consul") == b"x"
+        assert await call_grpc("aio", balancer, "Post", "web.service.dc2.consul") != b"x"
+
+
 @pytest.mark.parametrize("name", ["ratings", "ratings.b", "ratings.service.b.waypost", "/mail"])
 async def test_grpc_channel_uses_the_namespace(tmp_path: Path, name: str) -> None:
     async with SiteNetwork(tmp_path) as network, grpc_replicas() as servers:

@@ -4,6 +4,8 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.service_hosts import DEFAULT_SITE
+
 KEYS_BYTES_MAX: Final = 256 << 20
 """The default size limit of the key-value store.
 
@@ -20,6 +22,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The ``host:port`` that other machines use to connect to this node, or empty if unknown."""
     public_host: str = ""
     """The host of the providers on this machine, or empty if the node listens only on loopback."""
+    site: str = DEFAULT_SITE
+    """The lowercase name of the local site."""
     keys_bytes_max: int = KEYS_BYTES_MAX
     """The size limit of the key-value store."""
     runs_scripts: bool = False

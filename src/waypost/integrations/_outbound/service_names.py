@@ -50,13 +50,17 @@ def host_header(host: str, port: int | None, scheme: str) -> str:
     return host if port is None or port == DEFAULT_PORTS.get(scheme) else f"{host}:{port}"
 
 
-def candidates_of(host: str) -> list[Candidate]:
-    """Return the services that a lowercase host may refer to, in order of precedence."""
+def candidates_of(host: str, only_site: str = "") -> list[Candidate]:
+    """Return the services that a lowercase host may refer to, in order of precedence.
+
+    A registry without linked sites accepts no site suffix, so ``only_site`` is omitted.
+    """
     labels, _, domain = host.rpartition(".")
     if not labels or domain not in DOMAINS:
         return [Candidate(host.removesuffix(LITERAL))]
     candidates, site = parse_service_host(labels)
-    return [Candidate(f"{name}.{site}", tag) for name, tag in candidates] if site else candidates
+    suffix = "" if site in ("", only_site) else f".{site}"
+    return [Candidate(name + suffix, tag) for name, tag in candidates]
 
 
 class ServiceNames(ABC):
@@ -139,22 +143,28 @@ class ServiceNames(ABC):
         if route := self.routes.get(host):
             return route
         if self._is_explicit(host) or (self._services is None and _SHORT_NAME.fullmatch(host)):
-            if not (candidates := candidates_of(host)):
+            if not (candidates := self.candidates(host)):
                 return None
             route = self.route_to(*candidates[0])
             if _must_look(route) or (candidates[1:] and not route.service.records):
-                return partial(self._look, host, route, candidates[1:], lane)
+                return partial(self._look, host, route, candidates, lane)
             return self._decide(host, route, lane)
         return partial(self._find_at_site, host) if self._may_name_site(host) else None
+
+    def candidates(self, host: str) -> list[Candidate]:
+        """Return ``candidates_of`` a host. The first connection can change the result."""
+        return candidates_of(host, self._client().cache.names.only_site)
 
     def _is_explicit(self, host: str) -> bool:
         """Return True if the host can only be a service name."""
         return host.endswith((SUFFIX, LITERAL)) or host in (self._services or ())
 
-    def _look(self, host: str, route: Route, others: list[Candidate], lane: str) -> Route | None:
+    def _look(self, host: str, route: Route, assumed: list[Candidate], lane: str) -> Route | None:
         if _must_look(route):
             route.look("" if self._is_explicit(host) else host)
-        for candidate in () if route.service.records or route.has_had_instances else others:
+        if (actual := self.candidates(host)) != assumed:
+            return self._look(host, self.route_to(*actual[0]), actual, lane)
+        for candidate in () if route.service.records or route.has_had_instances else actual[1:]:
             if _must_look(tagged := self.route_to(*candidate)):
                 tagged.look("")
             if tagged.service.records:
@@ -167,10 +177,13 @@ class ServiceNames(ABC):
         route = self.routes.get(host)
         # Query DNS before the registry, so that calls to real hosts never depend on the registry.
         is_host = (route is None or _has_port(route, port)) and is_machine(host)
-        for candidate in () if is_host else candidates_of(host):
+        assumed = [] if is_host else self.candidates(host)
+        for candidate in assumed:
             route = self.route_to(*candidate)
             if _must_look(route) and route.error is None:
                 route.look(host)
+            if self.candidates(host) != assumed:
+                return self._find_by_port(host, port)
             if _has_port(route, port):
                 return self._decide(key, route)
         if len(self._ordinary_until_s) >= _ORDINARY_MAX:

@@ -92,7 +92,7 @@ class NamedChannel:
         name = name.lower()
         candidates = candidates_of(name)
         self.name = candidates[0].service if candidates else name
-        self.host = name if candidates and name.endswith(SUFFIX) else self.name + LITERAL
+        self.host = name + LITERAL if self.name == name else name.rpartition(".")[0] + SUFFIX
         self.router = router_of(balancer)
         self.is_closed = False
         authority = dotted_name(name.removeprefix("/")).replace("/", ".")
@@ -127,7 +127,8 @@ class NamedChannel:
         self.method_classes: dict[str, Callable[..., Any]]
 
     def _service(self) -> LiveService:
-        return (self.router.routes.get(self.host) or self.router.route_to(self.name)).service
+        router, host = self.router, self.host
+        return (router.routes.get(host) or router.route_to(*router.candidates(host)[0])).service
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002
         """Return the connectivity state, which is ``READY`` if an instance can be picked."""

@@ -526,6 +526,7 @@ class RequestHandler:
             self._features.traffic.interval_ms if hello.traffic else 0,
             identity_namespace(self._principal),
             self._node.catalog.identities.has_namespaces,
+            self._node.settings.site,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))
         going, self._connection.unsent_going = self._connection.unsent_going, None
