@@ -34,6 +34,7 @@ STRUCTS = {
     if isinstance(each, type) and issubclass(each, msgspec.Struct) and not name.startswith("_")
 }
 INTERNAL = {
+    model.WatchEvent,  # The client derives it from changes and rules.
     *(rollouts.RolloutList, rollouts.VersionShare),  # The HTTP reference describes this JSON.
     # Only nodes write these, so they never appear in a client's frame.
     commands.PurgeRevoked,
