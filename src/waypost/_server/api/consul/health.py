@@ -5,6 +5,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
+from waypost._protocol.health_checks import ALIVE
 from waypost._server.api.consul.call import Call, encode_array, encode_json
 from waypost._server.api.consul.catalog_view import (
     CatalogView,
@@ -110,13 +111,24 @@ async def state(call: Call) -> Response:
                     others += encoded(view.own_checks(record))
         else:
             async for name, _ in cooperatively(await view.nodes.all()):
-                of_nodes += encoded(view.node_checks(name))
+                of_nodes += encoded(
+                    _touched(c, catalog.rules_revision) for c in view.node_checks(name)
+                )
             async for name in cooperatively(filter(call.lists, catalog.service_names())):
                 async for each in cooperatively(await view.service_checks(name)):
                     others += encoded([each])
         return await _array(of_nodes, others)
 
     return await call.reply_shared(index, build, call.state.checks)
+
+
+def _touched(check: Datum, rules_revision: int) -> Datum:
+    """Show ``serfHealth``, which every node has, as modified by the latest split or rollback.
+
+    Consul's watch library ignores a new index with an equal body, so Traefik would not reload.
+    """
+    is_older = check["CheckID"] == ALIVE and check["ModifyIndex"] < rules_revision
+    return {**check, "ModifyIndex": rules_revision} if is_older else check
 
 
 def _check_test(call: Call) -> Test:

@@ -36,13 +36,14 @@ async def test_lookups_have_equivalent_weights_and_omit_a_spare(server: LocalSer
 
 
 async def test_split_wakes_a_query_for_all_checks(server: LocalServer) -> None:
-    """Fabio 1.7.3 reads the catalog again only when this query returns."""
+    """Fabio reads the catalog again only when this query returns, and Traefik if it differs."""
     await split(server)
+    before = (await server.request("/v1/health/state/any")).json()
     task = await begin(server, "/v1/health/state/any")
 
     await server.features.routing.clear("web")
 
-    assert (await task).status_code == 200
+    assert (await task).raise_for_status().json() != before
 
 
 @pytest.mark.parametrize("query", ["?passing", '?filter=not Checks.Status=="warning"'])
