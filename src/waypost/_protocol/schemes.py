@@ -17,6 +17,8 @@ def scheme_of(instance: Instance) -> str:
     after its scheme, and Eureka and ZooKeeper name the TLS port "secure".
     """
     meta, ports = instance.meta, instance.ports
+    if not (meta or ports):
+        return ""
     if "scheme" in meta:
         return meta["scheme"].lower()
     scheme, is_secure = meta.get("protocol", ""), meta.get("secure") == "true"

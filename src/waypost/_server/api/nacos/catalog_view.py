@@ -330,7 +330,8 @@ class HostList:
         host = host_of(self.name, record)
         if offer.role == "serving" and not host.healthy:
             host = replace(host, healthy=True)
-        if offer.is_listed and not is_dubbo(listed := host.metadata or {}):
+        listed = host.metadata or {}
+        if offer.is_listed and not is_dubbo(listed):
             if offer.weight is not None:
                 pairs = equivalent_weight(listed, int(offer.weight), host.weight)
                 host = replace(host, weight=float(offer.weight), metadata={**listed, **pairs})
