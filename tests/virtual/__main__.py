@@ -37,6 +37,10 @@ def _parse_arguments() -> argparse.Namespace:
     return options
 
 
+def _format(counts: Counter[str]) -> str:
+    return " ".join(f"{name}={count}" for name, count in counts.items())
+
+
 def main() -> int:
     """Return 1 if a run has a finding that no known limit explains."""
     options = _parse_arguments()
@@ -47,17 +51,18 @@ def main() -> int:
     gc.freeze()
     if options.steps is not None:
         result = run(options.seed, options.steps, kind=options.kind)
-        print(result.report())
+        print(result.report(), _format(result.counts), sep="\n")
         return int(bool(result.unexplained))
     began_s, virtual_s, runs, failures, limits = time.monotonic(), 0.0, 0, 0, Counter[str]()
+    totals = Counter[str]()
     for seed in itertools.islice(itertools.count(options.seed), options.count):
         result = run(seed, kind=options.kind)
         runs, virtual_s = runs + 1, virtual_s + result.virtual_s
         limits.update({each.limit for each in result.findings if each.limit})
         verdict = "FAILED" if result.unexplained else "passed"
-        print(
-            f"seed {seed} {verdict}: {result.virtual_s:.0f} s, digest {result.digest}", flush=True
-        )
+        totals.update(result.counts)
+        outcome = f"seed {seed} {verdict}: {result.virtual_s:.0f} s, digest {result.digest},"
+        print(outcome, _format(result.counts), flush=True)
         if result.unexplained:
             failures += 1
             print(result.summary(), flush=True)
@@ -69,6 +74,7 @@ def main() -> int:
             break
     speed = virtual_s / (time.monotonic() - began_s)
     print(f"{failures} of {runs} runs failed, at {speed:.0f} times the speed of real time.")
+    print("In total:", _format(totals))
     for limit, count in limits.most_common():
         print(f"{count:6} met a known limit: {limit}")
     return int(bool(failures))

@@ -115,6 +115,8 @@ class Deployment:
         self.missed_drains: list[MissedDrain] = []
         self.rotations_s: list[float] = []
         """When the agents' default token was replaced."""
+        self.planned_end_s = math.inf
+        """When the steps of a generated scenario end if no operation takes any time."""
         self._tokens: dict[str, str] = {}
         self._unrotated: list[str] = []
         self._has_rotated_secret = False
@@ -292,6 +294,16 @@ class Deployment:
         request = ConfigurationRequest("apply", Apply("git", services, trust=trust, prunes=True))
         await wait_until(lambda: self._request(request_configuration, request), timeout_s=_READY_S)
 
+    async def reuse_address(self, lost: Provider, *, registers: bool) -> None:
+        """Start a program of the service "other" at the address of a lost provider."""
+        kind = PythonProvider if registers else Provider
+        program = kind(f"other-{next(self._numbers)}", lost.machine, "other", "1", lost.port)
+        if isinstance(program, PythonProvider):
+            program.registry = await self._credential(program.service)
+            program.on_drained = self._check_drain
+            self.all_providers.append(program)
+        await self._start(program)
+
     def operator_at(self, node: Node) -> str:
         """Return the connection string that an operator has on a node's machine."""
         state = node.server.node
@@ -317,6 +329,19 @@ class Deployment:
             yield
             for program in programs:
                 program.launch()
+
+    @contextmanager
+    def lost(self, provider: Provider, kind: Literal["kill", "power"]) -> Iterator[None]:
+        """End all programs on a provider's machine for good. Replace the provider in the block."""
+        with self._fault(kind, programs := self.neighbors([provider])):
+            if kind == "power":
+                self.world.cut_power(provider.machine)
+            for program in programs:
+                program.process.kill()
+                self.programs.remove(program)
+            provider.stopping_s = self.world.elapsed_s
+            yield
+            provider.removed_s = self.world.elapsed_s
 
     @contextmanager
     def paused(self, *programs: Program) -> Iterator[None]:

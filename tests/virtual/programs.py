@@ -10,9 +10,10 @@ import math
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 
 import dns.asyncquery
@@ -181,7 +182,7 @@ class Issuer(Program):
 
 
 class Provider(Program):
-    """An HTTP server for one instance. Its response names the provider.
+    """An HTTP server for one instance. Its response names the provider. Subclasses register.
 
     Attributes:
         error_rate: The fraction of the calls that get status 500.
@@ -206,7 +207,7 @@ class Provider(Program):
 
     def _registered(self) -> Any:
         """Return an async context manager in which the instance is registered."""
-        raise NotImplementedError
+        return nullcontext()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         rng, body = self.process.rng, self.name.encode()
@@ -297,6 +298,11 @@ class Call:
     found_none: bool = False
     """Whether the call failed before it had an address."""
 
+    @property
+    def is_misdirected(self) -> bool:
+        """Whether a program of another service responded."""
+        return bool(self.provider) and self.provider.rpartition("-")[0] != self.service
+
     def __str__(self) -> str:
         outcome = f"failed with {self.error}" if self.error else f"reached {self.provider}"
         return (
@@ -316,9 +322,11 @@ class Consumer(Program):
         self.services, self.calls_per_s = services, 1.0
         self.is_idle = False
         self.calls: list[Call] = []
+        # With its own generator, a consumer makes the same calls after a change to the package.
+        self._rng = Random(f"{self.world.seed} {name}")
 
     async def _main(self, stop: asyncio.Event) -> None:
-        rng = self.process.rng
+        rng = self._rng
         async with self._running() as client, asyncio.TaskGroup() as calls:
             for service in self.services:
                 await self._call(client, service, "GET")
@@ -334,8 +342,10 @@ class Consumer(Program):
 
     async def _call(self, client: httpx2.AsyncClient, service: str, method: str) -> None:
         call = Call(self, service, method, self.world.elapsed_s)
+        choice = self._rng.random()
         try:
-            call.host = self.process.rng.choice(await self._look_up(client, service))
+            hosts = sorted(await self._look_up(client, service))
+            call.host = hosts[int(choice * len(hosts))]
             response = await client.request(method, f"http://{call.host}/")
             call.provider = response.text
             call.error = "" if response.is_success else f"status {response.status_code}"
@@ -345,7 +355,7 @@ class Consumer(Program):
             call.found_none = isinstance(cause, LookupFailed | waypost.WaypostError)
         call.ended_s = self.world.elapsed_s
         self.calls.append(call)
-        if call.error:
+        if call.error or call.is_misdirected:
             self.world.note(str(call))
 
     async def _look_up(self, client: httpx2.AsyncClient, service: str) -> list[str]:

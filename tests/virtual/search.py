@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -12,7 +13,7 @@ from simulator.checkers.minimise import ddmin
 from tests.virtual import sequences
 from tests.virtual import steps as incidents
 from tests.virtual.deployment import Deployment
-from tests.virtual.verdict import Finding
+from tests.virtual.verdict import Finding, count_calls
 from tests.virtual.world import VirtualWorld
 
 KINDS: Final = {"incidents": incidents, "deploys": sequences}
@@ -35,6 +36,7 @@ class Run(NamedTuple):
     digest: str
     """A hash of the timeline and of the times of all events."""
     virtual_s: float
+    counts: Counter[str]
 
     @property
     def unexplained(self) -> list[Finding]:
@@ -65,18 +67,24 @@ def run(seed: int, numbers: Sequence[int] | None = None, *, kind: str = "inciden
         tempfile.TemporaryDirectory(prefix="waypost-virtual-") as directory,
         asyncio.Runner(loop_factory=lambda: world.main) as runner,
     ):
-        findings = runner.run(_findings(kind, Path(directory), setup, [steps[n] for n in numbers]))
+        findings, counts = runner.run(
+            _perform(kind, Path(directory), setup, [steps[n] for n in numbers])
+        )
         timeline = [line.replace(directory, "") for line in world.timeline]
         digest = hashlib.sha256(repr((world.digest, timeline)).encode()).hexdigest()[:12]
-        return Run(kind, seed, numbers, findings, timeline, digest, world.elapsed_s)
+        return Run(kind, seed, numbers, findings, timeline, digest, world.elapsed_s, counts)
 
 
-async def _findings(kind: str, directory: Path, setup: object, steps: list[Any]) -> list[Finding]:
+async def _perform(
+    kind: str, directory: Path, setup: object, steps: list[Any]
+) -> tuple[list[Finding], Counter[str]]:
+    deployment = Deployment(directory)
     try:
         async with asyncio.timeout(_SCENARIO_S):
-            return await KINDS[kind].perform(Deployment(directory), setup, steps)
+            findings = await KINDS[kind].perform(deployment, setup, steps)
     except (AssertionError, TimeoutError) as error:
-        return [Finding("failed step", str(error) or "An operation did not end.")]
+        findings = [Finding("failed step", str(error) or "An operation did not end.")]
+    return findings, count_calls(deployment)
 
 
 def shrink(failed: Run) -> Run:

@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from random import Random
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
+from tests.support.waiting import wait_until
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Agent, DnsConsumer, Issuer, Program, PythonConsumer
 from tests.virtual.verdict import Finding, judge
@@ -71,13 +72,25 @@ class Step(NamedTuple):
         return " ".join(filter(None, (self.action, self.target, self.amount and amount)))
 
 
+class Loss(NamedTuple):
+    """A provider's machine dies for good, and another program gets its address."""
+
+    at_s: float
+    service: str
+    kind: Literal["kill", "power"]
+    reused_after_s: float
+    replaced_after_s: float
+    registers: bool
+    """Whether the other program registers, under another service."""
+
+
 class Setup(NamedTuple):
     engine: str
     logins: bool
     replicas: dict[str, int]
 
 
-def generate(seed: int) -> tuple[Setup, list[Step]]:
+def generate(seed: int) -> tuple[Setup, list[Step | Loss]]:
     """Return the scenario of a seed."""
     rng = Random(seed)
     replicas = {service: rng.randint(1, 3) for service in SERVICES}
@@ -94,7 +107,17 @@ def generate(seed: int) -> tuple[Setup, list[Step]]:
             duration_s = round(_log_uniform(rng, 2, 500 if rng.random() < 0.05 else 40), 1)
             steps.append(Step(at_s + offset_s, rng.choice(list(FAULTS)), role, duration_s))
         at_s += rng.uniform(1, 25)
-    return setup, sorted(steps)
+    # A loss delays the deploys of its service past their faults, so only some scenarios have one.
+    if rng.random() < 0.5:
+        steps.append(_loss(rng, rng.uniform(0, at_s / 2)))
+    return setup, sorted(steps, key=lambda step: step.at_s)
+
+
+def _loss(rng: Random, at_s: float) -> Loss:
+    """Return a loss whose delays may be shorter or longer than a lease."""
+    service, kind = rng.choice(list(SERVICES)), rng.choice(("kill", "power"))
+    reused_s, replaced_s = round(_log_uniform(rng, 0.5, 40), 1), rng.randint(5, 75)
+    return Loss(at_s, service, kind, reused_s, replaced_s, rng.random() < 0.5)
 
 
 def _operation(rng: Random, at_s: float) -> tuple[Step, list[str]]:
@@ -119,18 +142,22 @@ def _log_uniform(rng: Random, low: float, high: float) -> float:
     return math.exp(rng.uniform(math.log(low), math.log(high)))
 
 
-async def perform(deployment: Deployment, setup: Setup, steps: list[Step]) -> list[Finding]:
+async def perform(deployment: Deployment, setup: Setup, steps: list[Step | Loss]) -> list[Finding]:
     """Start a deployment, wait until all steps have ended, and return the findings."""
     await deployment.start_cluster(engine=setup.engine, logins=setup.logins)
     for service, api in SERVICES.items():
         await deployment.deploy(service, replicas=setup.replicas[service], api=api)
     await deployment.start_consumers(*SERVICES)
     locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+    deployment.planned_end_s = deployment.world.elapsed_s + max(map(_end_s, steps), default=0)
 
-    async def take(step: Step) -> None:
+    async def take(step: Step | Loss) -> None:
         await advance(step.at_s)
         deployment.world.note(f"STEP {step}")
-        if step.action in FAULTS:
+        if isinstance(step, Loss):
+            async with locks[step.service]:
+                await _lose(deployment, step)
+        elif step.action in FAULTS:
             await inject(deployment, step, ROLES[step.target](deployment))
         else:
             async with locks[step.target]:  # A team does not run two deploys of a service together.
@@ -138,6 +165,29 @@ async def perform(deployment: Deployment, setup: Setup, steps: list[Step]) -> li
 
     await asyncio.gather(*map(take, steps))
     return await judge(deployment)
+
+
+def _end_s(step: Step | Loss) -> float:
+    if isinstance(step, Loss):
+        return step.at_s + max(step.reused_after_s, step.replaced_after_s)
+    return step.at_s + (step.amount if step.action in FAULTS else 0)
+
+
+async def _lose(deployment: Deployment, loss: Loss) -> None:
+    provider = deployment.providers(loss.service)[0]
+    programs = deployment.neighbors([provider])
+    # The end of another fault would start the programs again.
+    await wait_until(lambda: not any(map(deployment.is_down, programs)), timeout_s=math.inf)
+
+    async def reuse() -> None:
+        await advance(loss.reused_after_s)
+        await deployment.reuse_address(provider, registers=loss.registers)
+
+    with deployment.lost(provider, loss.kind):
+        reusing = asyncio.create_task(reuse())
+        await advance(loss.replaced_after_s)
+        await deployment.add_provider(loss.service, provider.version)
+    await reusing
 
 
 async def inject(deployment: Deployment, step: Step, programs: Sequence[Program]) -> None:

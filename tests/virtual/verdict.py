@@ -7,6 +7,8 @@ reached. The deployment knows when each provider was down, so the control needs 
 
 import gc
 import math
+import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -79,12 +81,32 @@ async def judge(deployment: Deployment, heal_s: int = _HEAL_S) -> list[Finding]:
     ]
 
 
+def count_calls(deployment: Deployment) -> Counter[str]:
+    """Count the calls of each kind of consumer, under keys such as "dns.failed".
+
+    "calls" stops at the planned end, so that it does not grow with the time for healing. "failed"
+    and "misdirected" cover the whole run, so that they hide no late harm.
+    """
+    counts = Counter[str]()
+    for consumer in deployment.of(Consumer):
+        kind = consumer.name.partition("-")[0]
+        for call in consumer.calls:
+            counts[f"{kind}.calls"] += call.began_s < deployment.planned_end_s
+            counts[f"{kind}.failed"] += bool(call.error)
+            counts[f"{kind}.misdirected"] += call.is_misdirected
+    return counts
+
+
 def _defects(deployment: Deployment) -> Iterator[str]:
     if unready := [each for each in deployment.programs if not each.is_ready]:
         yield f"{unready} did not become ready."
         return
+    agents = [p for fault in deployment.faults for p in fault.programs if isinstance(p, Agent)]
+    lost = {each.machine for each in agents if each not in deployment.programs}
     for node in deployment.nodes:
-        yield from (f"Node {node} reports: {each}" for each in node.failures())
+        for failure in node.failures():
+            if lost.isdisjoint(re.findall(r"[\w-]+", failure)):  # A lost agent is a real error.
+                yield f"Node {node} reports: {failure}"
         for service in sorted({each.service for each in deployment.all_providers}):
             listed = node.instances(service)
             if listed != {each.address for each in deployment.providers(service)}:
@@ -92,7 +114,7 @@ def _defects(deployment: Deployment) -> Iterator[str]:
     since_s = deployment.world.elapsed_s - _QUIET_S
     for consumer in deployment.of(Consumer):
         recent = [call for call in consumer.calls if call.ended_s > since_s]
-        yield from (str(call) for call in recent if call.error)
+        yield from (str(call) for call in recent if call.error or call.is_misdirected)
         if {call.service for call in recent} != set(consumer.services):
             yield f"The calls of {consumer} do not end."
 

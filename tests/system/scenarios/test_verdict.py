@@ -8,7 +8,7 @@ import pytest
 import waypost
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import PythonConsumer
-from tests.virtual.verdict import judge
+from tests.virtual.verdict import count_calls, judge
 from waypost._protocol.wire import Drained
 
 pytestmark = pytest.mark.virtual_time
@@ -33,6 +33,17 @@ async def test_failures_that_the_control_shares_are_accepted(deployment: Deploym
 
     assert await broken_rules(deployment) == set()
     assert any(call.error for call in deployment.of(PythonConsumer)[0].calls)
+
+
+async def test_misdirected_calls_are_counted(deployment: Deployment) -> None:
+    (provider,) = deployment.providers("orders")
+    assert count_calls(deployment)["dns.misdirected"] == 0
+
+    with deployment.lost(provider, "power"):
+        await deployment.reuse_address(provider, registers=False)
+        await advance(5)
+
+    assert count_calls(deployment)["dns.misdirected"] > 0
 
 
 async def test_lost_instance_is_found(deployment: Deployment) -> None:
