@@ -1,7 +1,7 @@
 """The providers of the ``silence`` fault, and the check that they stay registered.
 
 The providers stay alive and never close their connections, and a run is much shorter than the
-longest eviction pause. None of them may therefore be evicted, whatever else fails.
+hold time. None of them may therefore be evicted, whatever else fails.
 """
 
 from typing import Final
@@ -11,7 +11,6 @@ from simulator.violation import Violation
 from waypost._consensus.core.contract import Ns
 from waypost._protocol.commands import Attach, Command, Outcome, Register
 from waypost._server.catalog.state import Applied
-from waypost._server.registry.sessions.eviction_pause import TOGETHER_MIN
 from waypost.errors import WaypostError
 from waypost.model import Instance
 from waypost.model._limits import TTL_MS_MIN
@@ -23,12 +22,9 @@ SILENT_FOR: Final[Ns] = 2 * TTL_MS_MIN * MS
 
 
 def silent_providers(name: str, nodes: tuple[str, str]) -> list[Command]:
-    """Return the commands that register a new service whose providers use two nodes.
-
-    Each node gets enough providers to pause eviction even if the other's reports are lost.
-    """
+    """Return the commands that register a new service whose providers use two nodes."""
     commands: list[Command] = []
-    for number, node in enumerate(nodes * TOGETHER_MIN):
+    for number, node in enumerate(nodes * 3):
         session = f"{SILENT}{name}-{number}"
         instance = Instance(SILENT + name, f"i{number}", "10.0.0.1", 1 + number)
         commands += [Attach(session, node, TTL_MS_MIN, 100), Register(instance, session)]

@@ -118,6 +118,7 @@ _HOMES = {
     "LoadReport": "waypost.model",
     "Record": "waypost.model",
     "Role": "waypost.model",
+    "Silence": "waypost.model",
     "Source": "waypost.model",
     "WatchEvent": "waypost.model",
     "RequestOptions": "waypost.simple",

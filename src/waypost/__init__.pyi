@@ -83,6 +83,7 @@ from waypost.model import (
     LoadReport,
     Record,
     Role,
+    Silence,
     Source,
     WatchEvent,
 )
@@ -156,6 +157,7 @@ __all__ = [
     "ServiceRegistry",
     "ServiceSummary",
     "Severity",
+    "Silence",
     "SiteStatus",
     "Source",
     "Split",

@@ -149,7 +149,7 @@ class Routing:
                 endpoints = tuple(each for each in some if each in used)
                 reserves = tuple(e for e in some if e not in used and _may_be_reserve(e.record))
                 # Retries can still reach such a version, unless its group would get a share.
-                if not (endpoints or (rule.canary and rule.accepts(version))):
+                if not (endpoints or (rule.canary and version not in rule.rejected)):
                     endpoints, reserves = reserves, ()
                 if endpoints:
                     group = self.groups.get(version) or self._new_group()

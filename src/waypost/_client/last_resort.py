@@ -43,7 +43,6 @@ from waypost._protocol.health_checks import WHY_MACHINE_DEAD
 from waypost._protocol.offers import Offers
 from waypost._protocol.queries import select
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.unconfirmed import is_unconfirmed, with_mark, without_mark
 from waypost.errors import WaypostError
 from waypost.model import (
     Change,
@@ -158,7 +157,7 @@ class LastResort:
             was_expired = instance_id in self._removed or instance_id in self._listed
             for records in (self._removed, self._listed, self._lost, self.usable):
                 records.pop(instance_id, None)
-            why = without_mark(record.why)
+            why = record.why
             may_have_expired = change.kind == "down" and why.startswith(_MAY_HAVE_EXPIRED)
             is_critical = (change.kind, record.health) == ("changed", "critical")
             if is_critical and (was_expired or why.startswith(WHY_MACHINE_DEAD)):
@@ -406,7 +405,7 @@ def _by_version(records: Iterable[Record]) -> Iterable[list[Record]]:
 
 
 def _marked(record: Record) -> Record:
-    why = with_mark(WHY_LAST_RESORT) if is_unconfirmed(record) else WHY_LAST_RESORT
+    why = WHY_LAST_RESORT
     return replace(record, suspect=True, why=why)
 
 

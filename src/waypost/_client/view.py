@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.unconfirmed import is_awaited, is_unconfirmed, with_mark
+from waypost._protocol.unconfirmed import is_awaited
 from waypost.model import Change, InstanceId, Record, Revision, ServiceName, Source
 
 WHY_MISSED: Final = "no longer registered"
@@ -105,7 +105,7 @@ class View:
             if change.kind == "down":
                 if before is not None:
                     del self.records[key]
-                    reported.append(_removal_of(before, change))
+                    reported.append(change)
                 continue
             self.records[key] = change.record
             kind = "up" if before is None else "changed"
@@ -176,15 +176,7 @@ def diff(before: dict[Key, Record], after: dict[Key, Record], revision: Revision
 
 def _down(record: Record, revision: Revision) -> Change:
     last = msgspec.structs.replace(record, why=WHY_MISSED)
-    return _removal_of(record, Change(revision, "down", last, 0))
-
-
-def _removal_of(before: Record, change: Change) -> Change:
-    """Return a removal whose reason still shows if the view's record was unconfirmed."""
-    if not is_unconfirmed(before):
-        return change
-    record = msgspec.structs.replace(change.record, why=with_mark(change.record.why))
-    return msgspec.structs.replace(change, record=record)
+    return Change(revision, "down", last, 0)
 
 
 def _is_same(a: Record, b: Record) -> bool:
@@ -194,6 +186,7 @@ def _is_same(a: Record, b: Record) -> bool:
         and a.health == b.health
         and a.why == b.why
         and a.suspect == b.suspect
+        and a.silence == b.silence
     )
 
 

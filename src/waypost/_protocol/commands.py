@@ -142,20 +142,20 @@ class Detach(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Mark a session's instances as suspect because its connection was lost.
+    """Report that a session has been silent for ``silent_ms``, which makes its instances suspect.
 
     The command has no effect if the session has reattached in the meantime.
     """
 
     session: SessionId
     attachment: Attachment
+    silent_ms: int = 0
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Evict the instances of a session whose lease has expired, subject to the eviction rate limit.
+    """End a session whose provider is dead or that has no instances, and remove its instances.
 
-    Instances that exceed the rate limit stay registered and are marked as suspect. The command has
-    no effect if the client has reattached the session in the meantime.
+    The command has no effect if the session has reattached in the meantime.
     """
 
     session: SessionId
@@ -164,28 +164,13 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Evict suspect instances whose sessions have expired, up to the eviction rate limit."""
+    """Evict silent instances, and return their number.
 
-
-SilenceStage = Literal["overdue", "kept", "heard", "repeated"]
-
-
-class ReportSilence(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
-    """Notify all nodes that a session or a check is silent. The command returns 0.
-
-    The stage is "overdue" when most of the lease has passed, "kept" when the lease has ended but
-    eviction is paused, and "heard" when the lease has been renewed. A session's instances become
-    suspect in the second stage, and are trusted again in the third. The command has no effect if
-    the session has reattached in the meantime. A "repeated" report changes no instance, and only
-    informs the nodes that have missed a "kept" report.
+    Each item has the revision of the instance's record, and the reason. An instance that has
+    changed since is not evicted.
     """
 
-    stage: SilenceStage
-    subject: SessionId | tuple[ServiceName, InstanceId, NodeName, str]
-    """The id of a session, or the key of a check."""
-    attachment: int
-    silent_ms: int
-    ttl_ms: int
+    evictions: tuple[tuple[ServiceName, InstanceId, Revision, str], ...] = ()
 
 
 class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
@@ -382,6 +367,7 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
     check_id: str
     status: CheckStatus
     output: str = ""
+    is_silent: bool = False
 
 
 class PutNode(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
@@ -539,12 +525,6 @@ class EndLogin(msgspec.Struct, frozen=True, array_like=True, tag=60, gc=False):
 
     name: str
     sha256: bytes
-
-
-class ReportRefusal(msgspec.Struct, frozen=True, array_like=True, tag=62, gc=False):
-    """Notify all nodes that an identity's expired token was refused. The command returns 0."""
-
-    name: str
 
 
 class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
@@ -737,8 +717,6 @@ Command = (
     | Suspect
     | Expire
     | Sweep
-    | ReportSilence
-    | ReportRefusal
     | RegisterChecked
     | CheckCommand
     | ReapCheck

@@ -92,11 +92,6 @@ SESSION_TTL_MS: Final = 6_000
 
 Consul's gossip needs about as long, and an agent needs at most 4 s to leave a node that hangs.
 """
-AGENT_SILENT: Final = "Agent is silent, but eviction is paused"
-"""The output of an agent's session that has expired during an eviction pause.
-
-The check keeps passing, but the machine's instances are suspect and its lock sessions have ended.
-"""
 WHY_MACHINE_DEAD: Final = f"check {ALIVE!r} of node "
 """The start of the reason of an instance that is critical because its agent's session expired."""
 BY_AGENT: Final = "agent:"
@@ -222,6 +217,8 @@ class CheckState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cluster time at which ``status`` last changed."""
     revision: Revision
     """The revision at which the check last changed."""
+    is_silent: bool = False
+    """Whether the check is critical only because no renewal or no connection has arrived."""
 
 
 class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -290,18 +287,9 @@ def is_agent_session(state: CheckState) -> bool:
     return bool(state.node) and state.check.id == ALIVE and state.check.kind == "ttl"
 
 
-def is_paused_agent(state: CheckState | None) -> bool:
-    """Return True if a check is the session of an agent whose eviction is paused."""
-    return (
-        state is not None
-        and (state.status, state.output) == ("passing", AGENT_SILENT)
-        and is_agent_session(state)
-    )
-
-
 def is_live_agent(state: CheckState | None) -> bool:
     """Return True if an agent's session exists and has not expired."""
-    return state is not None and state.status == "passing" and not is_paused_agent(state)
+    return state is not None and state.status == "passing"
 
 
 def agent_session(node_checks: Iterable[CheckState]) -> CheckState | None:

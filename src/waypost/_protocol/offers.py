@@ -9,8 +9,8 @@ Calls go to the first of these that has a usable instance:
 5. The unconfirmed instances of a restored registry, which keep this order among themselves.
 
 A suspect instance may only have lost the registry, so it gets calls unless a healthy instance can
-replace it. In step 1, that must be an instance of its own version, except that the accepted
-versions count as one beside a canary. In the other steps, it can be any instance of that step.
+replace it. In step 1, that must be an instance of its own version or, beside a canary, of any
+accepted version. In the other steps, it can be any instance of that step.
 
 A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
 health filter applies afterwards, because it must not move calls to a version that should get none.
@@ -46,6 +46,8 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     health: Health
     contact: int
     weight: float
+    fails_check: bool = False
+    """Whether a suspect instance has a silent health check, which Consul shows as failed."""
 
     @property
     def is_suspect(self) -> bool:
@@ -64,8 +66,9 @@ def candidate_of(record: Record) -> Candidate:
     instance, contact = record.instance, _HEALTHY
     if record.suspect:
         contact = _UNCONFIRMED if is_unconfirmed(record) else _SUSPECT
+    fails_check = record.silence is not None and record.silence.is_of_checks
     weight = 1.0 if instance.weight is None else instance.weight
-    return Candidate(instance.version, record.health, contact, weight)
+    return Candidate(instance.version, record.health, contact, weight, fails_check)
 
 
 class Offer(msgspec.Struct, frozen=True, gc=False):
@@ -73,7 +76,7 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
 
     role: Role
     is_listed: bool
-    """False if the instance is draining, or if its version is not in use.
+    """False if the instance is draining or a spare, or if its version is not in use.
 
     Many clients ignore health, so even a lookup that shows failed instances must omit these.
     """
@@ -152,6 +155,8 @@ class Offers(dict[Candidate, Offer]):
         role = self.role_of(each)
         tier_in_use = self._best[1] if self._usable else self._best_tier
         is_listed = not each.is_draining and tier_of(self._rule, each.version) <= tier_in_use
+        if role == "spare" and not each.fails_check:
+            is_listed = False
         is_serving = role == "serving" and each.version in self._serving
         fraction = self._fraction(each.version, each.weight) if is_serving else 0.0
         weight = HEAVIEST * fraction / self._largest if len(self.shares) > 1 else None
@@ -216,7 +221,7 @@ class Offers(dict[Candidate, Offer]):
 
     def _serves(self, version: str, contact: int) -> bool:
         rank = self._rank(version, contact)
-        if rank[1] == SHARED and self._peers_of(version) not in self._healthy:
+        if rank[1] == SHARED and self._healthy.isdisjoint((self._peers_of(version), None)):
             return rank[:2] <= self._best[:2]
         return rank <= self._best
 

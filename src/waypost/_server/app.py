@@ -331,6 +331,7 @@ class Server:
                 public_host=_public_host(config.host, advertised),
                 site=config.datacenter.lower(),
                 keys_bytes_max=config.keys_bytes_max,
+                silent_hold_ms=config.silent_hold_ms,
                 runs_scripts=config.check_scripts,
                 collects_traffic=config.traffic,
                 has_users_certificate=config.tls_files is not None,

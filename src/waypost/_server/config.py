@@ -8,6 +8,7 @@ import msgspec
 
 from waypost._protocol.ip import is_loopback
 from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.settings import KEYS_BYTES_MAX
@@ -72,6 +73,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     dns: DnsSettings = msgspec.field(default_factory=DnsSettings)
     mcp_a2a_domain: str = ""
     """The domain under which the MCP and A2A API publishes its entries."""
+    silent_hold_ms: int = HOLD_MS
     keys_bytes_max: int = KEYS_BYTES_MAX
     """The maximum total size of the key-value store."""
     limits: Limits = msgspec.field(default_factory=Limits)

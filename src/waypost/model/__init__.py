@@ -65,6 +65,7 @@ __all__ = [
     "Role",
     "ServiceName",
     "SessionId",
+    "Silence",
     "Source",
     "WatchEvent",
 ]
@@ -199,6 +200,27 @@ class Instance(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.name or self.service
 
 
+class Silence(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The reason why an instance is suspect.
+
+    Attributes:
+        source: "session" if its connection is lost or its lease has ended, "ttl" if its TTL check
+            has expired, "check" if its agent is silent or a probe cannot reach it, and "restore" if
+            it comes from a backup.
+        heard_ms: The cluster time at which the instance was last heard, in milliseconds.
+        lease_ms: The time within which the registry expects to hear from it, in milliseconds.
+    """
+
+    source: Literal["session", "ttl", "check", "restore"]
+    heard_ms: int
+    lease_ms: int
+
+    @property
+    def is_of_checks(self) -> bool:
+        """Whether only the instance's health checks are silent."""
+        return self.source in ("ttl", "check")
+
+
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An instance together with the state that the registry maintains for it.
 
@@ -207,10 +229,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         health: The current health state.
         since_ms: The cluster time at which ``health`` last changed, in milliseconds.
         why: The reason for the current health state, or "".
-        suspect: Whether the provider has lost its connection but has not been evicted yet. A
-            suspect instance is used only if no other instance is available.
+        suspect: Whether the registry has stopped hearing from the instance. A suspect
+            instance is used only if no other instance is available.
         session: The session that keeps the instance registered, or "" for a permanent instance.
         revision: The revision of the latest change, in the log of the instance's own site.
+        silence: The details about a suspect instance, or None.
     """
 
     instance: Instance
@@ -220,6 +243,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     suspect: bool
     session: SessionId
     revision: Revision
+    silence: Silence | None = None
 
     @property
     def site(self) -> str:

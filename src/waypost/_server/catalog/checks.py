@@ -5,6 +5,8 @@ in its record is the worst of the declared health and the check results. The che
 stores the declared health separately, but only for instances that have a check or whose node has a
 check. In a registry without checks the table is empty, so it adds almost no overhead.
 
+A silent check is critical, but it only makes its instances suspect until they are evicted.
+
 If a check command changes the health of an instance, the record is rewritten and its watchers are
 notified. If only the check output changes, the check revision advances, but the instance is
 unchanged and its watchers are not notified.
@@ -22,21 +24,18 @@ from waypost._protocol.health_checks import (
     CheckKey,
     CheckState,
     NodeName,
-    agent_session,
     cut_output,
     is_agent_session,
     is_live_agent,
-    is_paused_agent,
 )
-from waypost._protocol.unconfirmed import is_unconfirmed, with_mark, without_mark
+from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._server.catalog.lock_sessions import end_without_checks
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state
-from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of, unknown_service
 from waypost.errors import Invalid, Rejected, UnknownCheck, UnknownInstance
-from waypost.model import Health, Instance, InstanceKey, Record, ServiceName
+from waypost.model import Health, Instance, InstanceKey, Record, ServiceName, Silence
 from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
 CHECKS_MAX: Final = 200_000
@@ -44,8 +43,6 @@ CHECKS_MAX: Final = 200_000
 
 The limit bounds both memory use and the number of probes that the nodes must run.
 """
-WHY_CONNECTION_LOST: Final = "connection lost"
-WHY_AGENT_SILENT: Final = "agent is silent; eviction is paused"
 SIGNS_OF_LIFE: Final = frozenset(("ttl", "script", *DIALLED_KINDS))
 """The kinds of checks whose results show whether their target is running."""
 
@@ -88,6 +85,7 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
         output,
         before.since_ms if before is not None and before.status == status else catalog.now_ms,
         catalog.revision if before is None else before.revision,
+        before is not None and before.is_silent and not command.status,
     )
     if state != before:
         _set_state(catalog, command.node, record, states, state)
@@ -122,16 +120,18 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
         return _unknown_check(command)
     catalog.checks.reported_at(catalog.revision)[_key(command, command.check_id)] = False
     output = cut_output(command.output)
+    # Silence does not excuse an earlier failure.
+    may_be_silent = command.status == "critical" and (
+        before.is_silent or before.status != "critical"
+    )
+    state = replace(before, output=output, is_silent=command.is_silent and may_be_silent)
     if before.status != command.status:
-        state = replace(before, status=command.status, output=output, since_ms=catalog.now_ms)
-    else:
-        state = replace(before, output=output)
+        state = replace(state, status=command.status, since_ms=catalog.now_ms)
     if state != before:
         _set_state(catalog, command.node, record, states, state)
     if command.status != "critical":
         for each in confirmed_by(catalog, state):
-            health, why = each.health, without_mark(each.why)
-            _update_record(catalog, each, health, why, is_suspect=False)
+            set_silence(catalog, each, None)
     return 0
 
 
@@ -152,19 +152,8 @@ def confirmed_by(catalog: Catalog, state: CheckState) -> list[Record]:
     return [
         record
         for record in map(catalog.services.record, keys)
-        if is_unconfirmed(record)
-        and not record.session
-        and record.instance.id not in catalog.services.by_name[record.instance.service].orphans
+        if is_unconfirmed(record) and not record.session
     ]
-
-
-def has_lock_session(catalog: Catalog, key: CheckKey) -> bool:
-    """Return True if a lock session ends when an existing check becomes critical."""
-    service, instance_id, node, check_id = key
-    node = node or catalog.services.record((service, instance_id)).instance.node
-    references = {check_id, bound_check(service, check_id)}
-    sessions = map(catalog.lock_sessions.find, catalog.lock_sessions.dependent.get(node, ()))
-    return any(each and not references.isdisjoint(depends_on(each)) for each in sessions)
 
 
 # Effects of instance and node commands on checks
@@ -195,17 +184,18 @@ def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> N
     if checked.checks != catalog.checks.own(key):
         _changed(catalog, instance.service)
     health, why = catalog.checks.put(key, instance.node, checked)
-    _update_record(catalog, record, health, why, record.suspect)
+    _update_record(catalog, record, health, why, record.silence)
     end_without_checks(catalog, instance.node)
 
 
-def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
-    """Replace a node's checks, and update the records of all instances on the node.
+def set_silence(catalog: Catalog, record: Record, silence: Silence | None) -> None:
+    """Make an instance suspect or, with None, leave that to its checks."""
+    _update_record(catalog, record, record.health, record.why, silence)
 
-    While the eviction of the node's agent is paused, the instances without a session are suspect.
-    """
-    checks, is_paused = catalog.checks, any(map(is_paused_agent, states))
-    was_dead, is_dead = _has_dead_agent(checks.of_node(node)), _has_dead_agent(states)
+
+def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
+    """Replace a node's checks, and update the records of all instances on the node."""
+    checks = catalog.checks
     checks.put_of_node(node, states)
     if not states and node not in catalog.nodes.entries:
         catalog.owners.release((NODE, node))
@@ -213,18 +203,9 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
     node_changed(catalog, node)
     for key in catalog.nodes.on(node):
         record = catalog.services.record(key)
-        if is_dead and not was_dead:
-            catalog.note_eviction(record)
-        elif was_dead and not is_dead:
-            catalog.applied.withdrawn.append(key)
         checked = checks.instances.get(key) or _declared(record)
         health, why = checks.put(key, node, checked)
-        is_orphan = key[1] in catalog.services.by_name[key[0]].orphans
-        if record.session or is_orphan or is_unconfirmed(record):
-            _update_record(catalog, record, health, why, record.suspect)
-        else:
-            why = why or (WHY_AGENT_SILENT if is_paused else "")
-            _update_record(catalog, record, health, why, is_paused)
+        _update_record(catalog, record, health, why, record.silence)
     end_without_checks(catalog, node)
 
 
@@ -279,8 +260,6 @@ def _owner(
         return None
     service = catalog.services.by_name.get(command.service)
     record = None if service is None else service.get(command.id)
-    if record is None and not isinstance(command, DropCheck) and command.status == "critical":
-        catalog.applied.withdrawn.append((command.service, command.id))
     if service is None:
         return unknown_service(command.service)
     if record is None:
@@ -303,11 +282,6 @@ def _is_of_another_agent(state: CheckState, check: Check) -> bool:
         and before.external != check.external
         and before.registered_from != check.registered_from
     )
-
-
-def _has_dead_agent(node_checks: States) -> bool:
-    session = agent_session(node_checks)
-    return session is not None and session.status == "critical"
 
 
 def _states(catalog: Catalog, node: NodeName, record: Record | None) -> States:
@@ -333,24 +307,21 @@ def _set_states(catalog: Catalog, node: NodeName, record: Record | None, states:
 
 
 def _update_record(
-    catalog: Catalog, record: Record, health: Health, why: str, is_suspect: bool
+    catalog: Catalog, record: Record, health: Health, why: str, silence: Silence | None
 ) -> None:
     """Update an instance's record if any of the given values differs from the stored one."""
-    # A suspect instance (one whose client has disconnected) must always have a reason. Keep the
-    # existing reason if the health is unchanged. Otherwise, use "connection lost".
-    if is_suspect and is_unconfirmed(record):
-        why = with_mark(why)
-    elif is_suspect and not why:
-        why = record.why if health == record.health else WHY_CONNECTION_LOST
-    if (health, why, is_suspect) == (record.health, record.why, record.suspect):
+    if silence is None or silence.is_of_checks:
+        silence = catalog.checks.silence_of(key_of(record))
+    if (health, why, silence) == (record.health, record.why, record.silence):
         return
     shown = replace(
         record,
         health=health,
         since_ms=record.since_ms if health == record.health else catalog.now_ms,
         why=why,
-        suspect=is_suspect,
+        suspect=silence is not None,
         revision=catalog.revision,
+        silence=silence,
     )
     service = catalog.services.by_name[record.instance.service]
     catalog.services.put(service, record, shown)
@@ -367,8 +338,7 @@ def _declared(record: Record) -> CheckedInstance:
 
     The record's current health becomes the instance's declared health.
     """
-    why = "" if record.why == WHY_CONNECTION_LOST else without_mark(record.why)
-    return CheckedInstance(record.health, why, ())
+    return CheckedInstance(record.health, record.why, ())
 
 
 def _key(command: PutCheck | ReportCheck, check_id: str) -> CheckKey:

@@ -1,83 +1,141 @@
-"""Limit the rate at which instances with expired leases are evicted.
+"""The table that decides when a silent instance is evicted.
 
-If one instance misses its lease, it is probably dead. If half of a large service misses its leases
-at the same time, a network problem is more likely, and evicting those instances would turn a
-registry problem into an outage. Eureka handles this with self-preservation. Above a threshold it
-stops evicting entirely, and can keep dead instances for hours (Netflix/eureka#1247, #1267). Envoy
-handles it on the consumer side with a panic threshold, below which it ignores health.
+Detectors only report. An instance is *silent*, which the APIs show as suspect, from the moment at
+which its connection breaks, its lease or TTL check expires, its agent's session expires, a probe
+cannot reach it, or a backup restores it. It is *heard* again as soon as that ends. A silent
+instance gets calls only if no heard one can replace it (see ``_protocol.offers``).
 
-Waypost instead limits the eviction *rate* with one token bucket per service. The capacity is 30% of
-the service's peak size since the bucket was last full, and at least five, so small services are
-never throttled. An empty bucket refills in 30 seconds of cluster time. Instances over the limit
-stay registered as suspects, are resolved only as a last resort, and are evicted gradually. There is
-no threshold to get stuck at, and even an entire dead service is removed within two minutes.
+A provider that falls silent may only have lost its route to the registry. The table does not guess
+the cause. It keeps an instance while its service cannot do without it, and reads no other service.
 
-The rate limit is the second stage of the *eviction guard*. The first one delays the end of a lease
-while there is a sign that its provider only lost the registry (``sessions.eviction_pause``). The
-rate limit needs no such sign, so it also covers one session with many instances, and the end of a
-pause. Both stages keep instances as suspects, and both use ``EVICTIONS_PERCENT``.
+An evicted instance is removed if its lease or connection is silent. Otherwise, it turns critical
+until its checks are heard again. A provider whose port refuses a connection is dead instead of
+silent, and its detector evicts it without this table. Locks never wait for the table.
 
-The arithmetic uses only integers, because every replica must compute the same result. The current
-time is the timestamp of the log entry being applied.
+docs/explanation/outages.md has the same rows, and a test compares them.
 """
 
-import msgspec
+from collections import Counter
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
-EVICTIONS_MIN = 5
-"""The minimum capacity of a service's token bucket, in evictions.
+from waypost._protocol.preference import tier_of
+from waypost._protocol.routing import RoutingRule
+from waypost.model import Record, Silence, is_lane, is_resolvable
 
-The minimum ensures that evictions in small services are not delayed.
-"""
-EVICTIONS_PERCENT = 30
-"""The capacity of a service's token bucket, as a percentage of the service's instances.
-
-The percentage is well below 50, so that a brief network failure cannot cause most instances of a
-service to be evicted.
-"""
-WINDOW_MS = 30_000
-"""The time that an empty token bucket takes to refill.
-
-At this rate, all instances of a dead service are evicted within two minutes.
-"""
+HOLD_MS: Final = 3_600_000
+"""The default hold time. An hour is enough to be paged and to repair a firewall or an issuer."""
 
 
-class Bucket(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The remaining eviction budget of one service. A service without a bucket has a full budget.
+class Census:
+    """The heard and the silent instances of one service, without those that cannot take calls.
 
-    One eviction costs ``WINDOW_MS`` units, and each millisecond adds ``capacity`` units.
-
-    Invariant: ``0 <= level < capacity * WINDOW_MS``.
+    Without a split, all accepted versions count as one version, which has a larger share than a
+    canary. A rejected version has the smallest share.
     """
 
-    capacity: int
-    level: int
-    at_ms: int
+    def __init__(self, rule: RoutingRule | None) -> None:
+        self._rule = rule or RoutingRule()
+        self._counts = Counter[tuple[str | None, bool]]()
+        self._largest_heard: tuple[int, float] | None = None
+        self.size = 0
+
+    def add(self, record: Record) -> None:
+        if is_resolvable(record):
+            self.size += 1
+            self._counts[self._version_of(record), record.suspect] += 1
+            if not record.suspect:
+                share = self._share_of(record)
+                self._largest_heard = max(self._largest_heard or share, share)
+
+    @property
+    def has_heard(self) -> bool:
+        return self._largest_heard is not None
+
+    def is_half_heard(self, record: Record) -> bool:
+        version = self._version_of(record)
+        return self._counts[version, False] >= self._counts[version, True]
+
+    def has_heard_larger_share(self, record: Record) -> bool:
+        return self._largest_heard is not None and self._largest_heard > self._share_of(record)
+
+    def _version_of(self, record: Record) -> str | None:
+        rule, version = self._rule, record.instance.version
+        return version if rule.shares or not rule.accepts(version) else None
+
+    def _share_of(self, record: Record) -> tuple[int, float]:
+        """Return a value that orders the versions by their shares."""
+        rule, version = self._rule, record.instance.version
+        return -tier_of(rule, version), rule.shares.get(version, float(rule.accepts(version)))
 
 
-def exceeds_share(silent: int, instances: int) -> bool:
-    """Return True if too many of some instances are silent for that to be a coincidence."""
-    return 100 * silent > EVICTIONS_PERCENT * instances
+class Case(NamedTuple):
+    """A silent instance, and everything else that the table reads."""
+
+    record: Record
+    silence: Silence
+    service: Census
+    silent_ms: int
+    """The time since the instance was last heard, or since the registry returned from an outage."""
+    hold_ms: int = HOLD_MS
+    has_lost_address: bool = False
+    is_revoked: bool = False
 
 
-def take_budget(
-    bucket: Bucket | None, instances: int, wanted: int, now_ms: int
-) -> tuple[int, Bucket | None]:
-    """Return how many of the ``wanted`` evictions are allowed now, and the updated bucket.
+class TableRow(NamedTuple):
+    condition: str
+    evicts: bool
+    matches: Callable[[Case], bool]
 
-    ``instances`` is the size of the service, including the instances to evict.
-    """
-    assert 0 <= wanted <= instances
-    capacity = max(EVICTIONS_MIN, -(-instances * EVICTIONS_PERCENT // 100))
-    level = capacity * WINDOW_MS
-    if bucket is not None:
-        assert now_ms >= bucket.at_ms
-        # Refill at the rate for the service's earlier, larger size. Otherwise, each eviction would
-        # shrink the service and slow down the remaining evictions.
-        draining = max(capacity, bucket.capacity)
-        refilled = bucket.level + draining * (now_ms - bucket.at_ms)
-        if refilled < draining * WINDOW_MS:
-            capacity, level = draining, refilled
-    granted = min(wanted, level // WINDOW_MS)
-    if granted == 0:
-        return 0, bucket
-    return granted, Bucket(capacity, level - granted * WINDOW_MS, now_ms)
+
+_EVICT, _KEEP = True, False
+TABLE: Final = (
+    TableRow(
+        "Another instance has registered its address since it was last heard",
+        _EVICT,
+        lambda c: c.has_lost_address,
+    ),
+    TableRow("Its login was revoked", _EVICT, lambda c: c.is_revoked),
+    TableRow(
+        "It is the service's only usable instance, and its own TTL check has expired",
+        _EVICT,
+        lambda c: c.silence.source == "ttl" and c.service.size == 1 and is_resolvable(c.record),
+    ),
+    TableRow(
+        "It was heard less than one lease ago", _KEEP, lambda c: c.silent_ms < c.silence.lease_ms
+    ),
+    TableRow(
+        "It is starting, draining, critical or in a lane",
+        _EVICT,
+        lambda c: not is_resolvable(c.record) or is_lane(c.record.instance.service),
+    ),
+    # Providers renew at different times, so those that lose the registry together fall silent up to
+    # one lease apart.
+    TableRow(
+        "It was heard less than two leases ago",
+        _KEEP,
+        lambda c: c.silent_ms < 2 * c.silence.lease_ms,
+    ),
+    TableRow(
+        "Its version has at least as many heard instances as silent ones",
+        _EVICT,
+        lambda c: c.service.is_half_heard(c.record),
+    ),
+    TableRow(
+        "A version with a larger share has a heard instance",
+        _EVICT,
+        lambda c: c.service.has_heard_larger_share(c.record),
+    ),
+    TableRow(
+        "It comes from a backup, and the service has a heard instance",
+        _EVICT,
+        lambda c: c.silence.source == "restore" and c.service.has_heard,
+    ),
+    TableRow("It has been silent for the hold time", _EVICT, lambda c: c.silent_ms >= c.hold_ms),
+    TableRow("Otherwise", _KEEP, lambda _: True),
+)
+
+
+def decide(case: Case) -> TableRow:
+    """Return the first row that matches. The leader repeats this while the instance is silent."""
+    return next(row for row in TABLE if row.matches(case))

@@ -248,9 +248,15 @@ class History:
         """
         if self.floor and at_ms <= self.floor_ms:
             return None
-        before = max((block.revision for block in self.blocks if block.at_ms < at_ms), default=0)
+        before = self.revision_before(at_ms)
         later = (entry for entry in self.entries(before) if entry.at_ms >= at_ms)
         return (change for entry in later for change in entry.unpacked())
+
+    def revision_before(self, at_ms: int) -> Revision:
+        """Return a revision that precedes all changes at or after a cluster time."""
+        if count := bisect_left(self.latest, at_ms, key=attrgetter("at_ms")):
+            return self.latest[count - 1].revision
+        return max((block.revision for block in self.blocks if block.at_ms < at_ms), default=0)
 
     def backwards(self, service: ServiceName, before: Revision) -> Iterator[EntryChanges]:
         """Yield the entries before a revision, newest first.

@@ -33,7 +33,6 @@ from waypost._protocol.commands import (
     Outcome,
     PutIdentity,
     Refused,
-    ReportRefusal,
     RevokeIdentity,
     SetAccess,
 )
@@ -345,11 +344,6 @@ def end_login(catalog: Catalog, command: EndLogin) -> Outcome:
         # Any tenant can log out at a high rate, so do not scan all identities as ``recount`` does.
         ends = (table.next_end_ms, *(each.until_ms for each in credentials))
         table.next_end_ms = min(filter(None, ends), default=0)
-    return 0
-
-
-def report_refusal(catalog: Catalog, command: ReportRefusal) -> Outcome:
-    catalog.applied.refusals.append(command.name)
     return 0
 
 

@@ -23,7 +23,6 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.health_checks import worst
-from waypost._protocol.unconfirmed import without_mark
 from waypost._server.catalog import crashes, overrides
 from waypost._server.catalog.checks import (
     CHECKS_MAX,
@@ -96,12 +95,22 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
             return _invalid_incarnation(incarnation)
         _accept_requested(catalog, incarnation)
     given = replace(given, service=service.name, incarnation=incarnation)
-    health, why = command.health, command.why
+    health, why, silence = command.health, command.why, None
     if given.node:
         instance_moved(catalog, given, "")
         key = service.name, given.id
         health, why = catalog.checks.declare(key, given.node, health, why)
-    record = Record(given, health, catalog.now_ms, why, False, command.session, catalog.revision)
+        silence = catalog.checks.silence_of(key)
+    record = Record(
+        given,
+        health,
+        catalog.now_ms,
+        why,
+        bool(silence),
+        command.session,
+        catalog.revision,
+        silence,
+    )
     if given.service in catalog.routing_rules:
         note_version(catalog, given)
     catalog.services.put(service, None, record)
@@ -126,7 +135,7 @@ def _register_again(
         incarnation = held.incarnation
         # Two processes share a session if both are permanent, or if both register over HTTP.
         has_moved = given.port != held.port or given.host != held.host
-        if has_moved or not is_same_session or held.id in service.orphans:
+        if has_moved or not is_same_session:
             incarnation = max(catalog.next_serial(), incarnation + 1)
         given = replace(given, incarnation=incarnation)
     elif incarnation < held.incarnation:
@@ -145,18 +154,22 @@ def _register_again(
     health, why, since_ms = command.health, command.why, catalog.now_ms
     if before.health == "draining" and incarnation == held.incarnation:
         # Re-registering must not undo a drain that an operator requested.
-        health, why = "draining", without_mark(before.why)
+        health, why = "draining", before.why
     if given.node != held.node:
         instance_moved(catalog, given, held.node)
+    silence = None
     if catalog.checks.instances or catalog.checks.nodes:
         health, why = catalog.checks.declare((held.service, held.id), given.node, health, why)
+        silence = catalog.checks.silence_of((held.service, held.id))
     if health == before.health:
         since_ms = before.since_ms
-        if is_unchanged and is_same_session and why == before.why and not before.suspect:
+        if is_unchanged and is_same_session and why == before.why and silence == before.silence:
             return incarnation
     if not is_same_session and before.session:
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
-    record = Record(given, health, since_ms, why, False, session_id, catalog.revision)
+    record = Record(
+        given, health, since_ms, why, bool(silence), session_id, catalog.revision, silence
+    )
     is_start = given.version != held.version or (
         before.health == "draining" and health != "draining"
     )
@@ -194,7 +207,9 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
     if layer is not None:
         given = overridden(given, layer.values)
     of_node = checks.of_node(instance.node)
-    health, why = worst(given.health, given.why, (*states, *of_node))
+    health, why = worst(
+        given.health, given.why, (s for s in (*states, *of_node) if not s.is_silent)
+    )
     incarnation = _register(catalog, replace(given, health=health, why=why))
     if isinstance(incarnation, Refused):
         return incarnation
@@ -226,9 +241,7 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
         if why == before.why:
             return 0
         since_ms = before.since_ms
-    record = Record(
-        instance, health, since_ms, why, before.suspect, before.session, catalog.revision
-    )
+    record = replace(before, health=health, since_ms=since_ms, why=why, revision=catalog.revision)
     catalog.services.put(service, before, record)
     return 0
 
@@ -264,15 +277,7 @@ def remove(
     catalog: Catalog, service: ServiceEntry, record: Record, why: str, *, has_crashed: bool = False
 ) -> None:
     """Remove an instance and its checks."""
-    last = Record(
-        record.instance,
-        record.health,
-        record.since_ms,
-        why,
-        record.suspect,
-        record.session,
-        catalog.revision,
-    )
+    last = replace(record, why=why, revision=catalog.revision)
     catalog.services.remove(service, last)
     if has_crashed or catalog.crashes:
         crashes.note_removal(catalog, last, has_crashed=has_crashed)
@@ -317,9 +322,6 @@ def _find(
     name, instance_id, incarnation = command.service, command.id, command.incarnation
     service = catalog.services.by_name.get(name)
     record = None if service is None else service.get(instance_id)
-    is_leaving = isinstance(command, Deregister) or command.health not in ("passing", "warning")
-    if record is None and is_leaving:
-        catalog.applied.withdrawn.append((name, instance_id))
     if service is None:
         return unknown_service(name)
     if record is None:

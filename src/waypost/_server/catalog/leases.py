@@ -1,11 +1,7 @@
 """Apply the commands that open, suspend and end sessions, and update the sessions' instances.
 
-An instance is removed from the catalog when it is deregistered, when its session is closed, or when
-it is evicted because its lease expired. Only eviction is rate-limited (see ``eviction``), because
-an expired lease does not prove that the instance is dead.
+A silent session stays open while it has instances, and ``eviction`` decides how long that is.
 """
-
-from itertools import islice
 
 from msgspec.structs import replace
 
@@ -15,25 +11,21 @@ from waypost._protocol.commands import (
     Expire,
     Outcome,
     Refused,
-    ReportSilence,
     Suspect,
     Sweep,
 )
-from waypost._protocol.unconfirmed import is_unconfirmed, without_mark
-from waypost._server.catalog.checks import WHY_AGENT_SILENT, WHY_CONNECTION_LOST
+from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._server.catalog.checks import set_checked, set_silence
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION
-from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, LEASE_PREFIX, Session
 from waypost.errors import Invalid
-from waypost.model import Attachment, Record, ServiceName, SessionId
+from waypost.model import Attachment, Record, SessionId, Silence
 
 WHY_SESSION_ENDED = "session ended"
 WHY_LEASE_EXPIRED = "lease expired"
-WHY_SWEPT = "lease expired; eviction was rate-limited"
-WHY_PAUSED = "lease expired; eviction is paused"
 
 
 def attach(catalog: Catalog, command: Attach) -> Outcome:
@@ -74,69 +66,65 @@ def detach(catalog: Catalog, command: Detach) -> Outcome:
 def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     """Mark a session's instances as suspect, and return how many were newly marked."""
     session = _attached(catalog, command)
-    return 0 if session is None else _distrust(catalog, session, WHY_CONNECTION_LOST)
-
-
-def report_silence(catalog: Catalog, command: ReportSilence) -> Outcome:
-    """Pass a report on to the node, and mark a session's instances as suspect or trusted."""
-    if isinstance(command.subject, str):
-        session = catalog.sessions.find(command.subject)
-        if session is None or session.attachment != command.attachment:
-            return 0
-        if command.stage == "kept":
-            _distrust(catalog, session, WHY_PAUSED)
-        elif command.stage == "heard":
-            _trust(catalog, session)
-    catalog.applied.silences.append(command)
-    return 0
+    if session is None:
+        return 0
+    # A lease with a grace period has two deadlines, like Nacos's. Two leases give the second one.
+    has_two = session.id.startswith(LEASE_PREFIX) and 0 < session.grace_ms < session.ttl_ms
+    lease_ms = session.ttl_ms // 2 if has_two else session.ttl_ms
+    silence = Silence("session", catalog.now_ms - command.silent_ms, lease_ms)
+    records = [record for record in catalog.held(session) if not has_silent_session(record)]
+    for record in records:
+        set_silence(catalog, record, silence)
+    catalog.applied.silenced.append(session.id)
+    return len(records)
 
 
 def expire(catalog: Catalog, command: Expire) -> Outcome:
-    """End an expired session, and return the number of instances evicted.
-
-    Instances that exceed the eviction rate limit stay registered without a session, and a later
-    ``Sweep`` command evicts them.
-    """
+    """End a session, and return the number of instances removed."""
     session = _attached(catalog, command)
     if session is None:
         return 0
-    by_service: dict[ServiceName, list[Record]] = {}
-    for record in catalog.held(session):
-        by_service.setdefault(record.instance.service, []).append(record)
-    reason = command.why or WHY_LEASE_EXPIRED
-    evicted = 0
-    for name, records in by_service.items():
-        service = catalog.services.by_name[name]
-        # If older instances of this service (orphans) are already waiting for eviction, evict
-        # nothing here. The next Sweep command then evicts the oldest instances first.
-        granted = 0
-        if not service.orphans:
-            granted = catalog.services.take_evictions(service, len(records), catalog.now_ms)
-        for record in records[:granted]:
-            _evict(catalog, service, record, reason)
-        for record in records[granted:]:
-            _set_suspect(catalog, record, True, own_reason(record) or reason, "")
-        evicted += granted
+    records = catalog.held(session)
+    for record in records:
+        service = catalog.services.by_name[record.instance.service]
+        remove(catalog, service, record, command.why or WHY_LEASE_EXPIRED, has_crashed=True)
     _close(catalog, session)
-    return evicted
+    return len(records)
 
 
-def sweep(catalog: Catalog, _: Sweep) -> Outcome:
-    """Evict instances whose session has expired, up to the rate limit, and return the count."""
-    services = catalog.services
-    evicted = 0
-    for name in sorted(services.orphaned):
-        service = services.orphaned[name]
-        granted = services.take_evictions(service, len(service.orphans), catalog.now_ms)
-        for instance_id in list(islice(service.orphans, granted)):
-            _evict(catalog, service, service[instance_id], WHY_SWEPT)
-        evicted += granted
-    return evicted
+def sweep(catalog: Catalog, command: Sweep) -> Outcome:
+    """Remove the evicted instances that have a silent session, and make the others critical."""
+    count = 0
+    for name, instance_id, revision, why in command.evictions:
+        record = (catalog.service(name) or {}).get(instance_id)
+        if record is None or record.revision != revision:
+            continue
+        if has_silent_session(record):
+            remove(catalog, catalog.services.by_name[name], record, why, has_crashed=True)
+        elif checked := catalog.checks.instances.get((name, instance_id)):
+            set_checked(catalog, record, replace(checked, is_evicted=True))
+        count += 1
+    return count
 
 
-def _evict(catalog: Catalog, service: ServiceEntry, record: Record, why: str) -> None:
-    catalog.note_eviction(record)
-    remove(catalog, service, record, why, has_crashed=True)
+def has_silent_session(record: Record) -> bool:
+    """Return True if an instance is suspect until its provider renews or registers it."""
+    return bool(record.session and record.silence and not record.silence.is_of_checks)
+
+
+def report_of_silence(
+    catalog: Catalog, session_id: SessionId, attachment: Attachment, silent_ms: int
+) -> Suspect | Expire | None:
+    """Return the command that the catalog still needs for a silent session, if any.
+
+    A session without instances ends, so a lock is released on time.
+    """
+    report = Suspect(session_id, attachment, silent_ms)
+    if (session := _attached(catalog, report)) is None:
+        return None
+    if not (records := catalog.held(session)):
+        return Expire(session_id, attachment)
+    return None if all(map(has_silent_session, records)) else report
 
 
 def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
@@ -150,38 +138,11 @@ def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
     return session if is_current else None
 
 
-def _distrust(catalog: Catalog, session: Session, why: str) -> int:
-    trusted = [record for record in catalog.held(session) if not record.suspect]
-    for record in trusted:
-        _set_suspect(catalog, record, True, record.why or why, session.id)
-    return len(trusted)
-
-
 def _trust(catalog: Catalog, session: Session) -> None:
     is_lease = session.id.startswith(LEASE_PREFIX)
     for record in catalog.held(session):
         if record.suspect and (is_lease or not is_unconfirmed(record)):
-            _set_suspect(catalog, record, False, own_reason(record), session.id)
-
-
-def own_reason(record: Record) -> str:
-    """Return an instance's reason, or "" if it only explains why the instance is suspect."""
-    why = without_mark(record.why)
-    return "" if why in (WHY_PAUSED, WHY_CONNECTION_LOST, WHY_AGENT_SILENT) else why
-
-
-def _set_suspect(
-    catalog: Catalog,
-    record: Record,
-    is_suspect: bool,
-    why: str,
-    session_id: SessionId,
-) -> None:
-    updated = replace(
-        record, suspect=is_suspect, why=why, session=session_id, revision=catalog.revision
-    )
-    service = catalog.services.by_name[record.instance.service]
-    catalog.services.put(service, record, updated)
+            set_silence(catalog, record, None)
 
 
 def _close(catalog: Catalog, session: Session) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.commands import CloseLockSession, OpenLockSession, Outcome, Refused
-from waypost._protocol.health_checks import NodeName, is_paused_agent
+from waypost._protocol.health_checks import NodeName
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
@@ -166,4 +166,4 @@ def _is_lost(catalog: Catalog, node: NodeName, reference: str) -> bool:
     """
     service, check_id = split_check(reference)
     found = catalog.check_on(node, check_id, lambda name: service in (None, name))
-    return found is None or found.status == "critical" or is_paused_agent(found)
+    return found is None or found.status == "critical"

@@ -18,7 +18,6 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.overrides import is_maintenance
-from waypost._server.catalog.checks import WHY_CONNECTION_LOST
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, Layer, overridden
@@ -53,8 +52,6 @@ def override(catalog: Catalog, command: Override) -> Outcome:
     service = catalog.services.by_name.get(command.service)
     before: Record | None = None if service is None else service.get(command.id)
     if service is None or before is None:
-        if command.values.weight == 0 or command.values.enabled is False:
-            catalog.applied.withdrawn.append(key)
         if layer is not None:
             _store(catalog, key, values, None)
             return 0
@@ -74,12 +71,17 @@ def override(catalog: Catalog, command: Override) -> Outcome:
     _store(catalog, key, values, provided)
     instance = replace(shown.instance, incarnation=before.instance.incarnation)
     health, why = catalog.checks.declare(key, instance.node, shown.health, shown.why)
-    if before.suspect and not why:
-        why = before.why if health == before.health else WHY_CONNECTION_LOST
     if (instance, health, why) != (before.instance, before.health, before.why):
         since_ms = before.since_ms if health == before.health else catalog.now_ms
         record = Record(
-            instance, health, since_ms, why, before.suspect, before.session, catalog.revision
+            instance,
+            health,
+            since_ms,
+            why,
+            before.suspect,
+            before.session,
+            catalog.revision,
+            before.silence,
         )
         catalog.services.put(service, before, record)
     return 0
@@ -94,7 +96,7 @@ def _provided(catalog: Catalog, record: Record) -> Register:
         if health == "draining" and layer.values.enabled is not False:
             return replace(layer.provided, health=health, why=why)
         return layer.provided
-    return Register(record.instance, "", health, "" if why == WHY_CONNECTION_LOST else why)
+    return Register(record.instance, "", health, why)
 
 
 def note_registered(catalog: Catalog, key: InstanceKey, command: Register) -> None:

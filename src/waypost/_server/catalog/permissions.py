@@ -527,7 +527,6 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.INSPECT: _always,
     wire.RESOLVE: _may_see,
     wire.WATCH: _may_see,
-    wire.EXPIRED: _may_see,
     wire.READY: _may_see,
     wire.TRAFFIC: _may_call,
     wire.ATTEMPTS: _may_call,

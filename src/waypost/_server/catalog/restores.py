@@ -10,17 +10,13 @@ A usable instance becomes unconfirmed (see ``_protocol.unconfirmed``) if anythin
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from waypost._protocol.commands import MarkRestored, Outcome, SetRouting
-from waypost._protocol.unconfirmed import with_mark
-from waypost._server.catalog.checks import SIGNS_OF_LIFE
-from waypost._server.catalog.leases import own_reason
+from waypost._server.catalog.checks import SIGNS_OF_LIFE, set_silence
 from waypost._server.catalog.rollouts import in_state
 from waypost._server.catalog.routing import set_routing
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
-from waypost.model import Record, is_resolvable
+from waypost.model import TTL_MS_DEFAULT, Record, Silence, is_resolvable
 
 WHY_PAUSED: Final = (
     "The registry was restored, so this rollout may already have ended. Resume it or abort it."
@@ -37,9 +33,9 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
         service = catalog.services.by_name[name]
         for record in service.values():
             if is_resolvable(record) and (record.suspect or _can_be_confirmed(catalog, record)):
-                why = with_mark(own_reason(record))
-                marked = replace(record, suspect=True, why=why, revision=catalog.revision)
-                catalog.services.put(service, record, marked)
+                session = catalog.sessions.find(record.session)
+                lease_ms = TTL_MS_DEFAULT if session is None else session.ttl_ms
+                set_silence(catalog, record, Silence("restore", catalog.now_ms, lease_ms))
                 count += 1
     for name, rule in sorted(catalog.routing_rules.items()):
         if rule.rollout is not None and rule.rollout.state == "running":

@@ -15,13 +15,13 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.unconfirmed import WHY_UNCONFIRMED, is_unconfirmed
+from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost.model import Instance, InstanceId, Record, ServiceName
 
 Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(Record).decode
-_MARK: Final = WHY_UNCONFIRMED.encode()
+_MARK: Final = pack("restore")
 
 
 class _InstanceHead(msgspec.Struct, array_like=True, gc=False):

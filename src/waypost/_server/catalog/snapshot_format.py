@@ -9,7 +9,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
                  services, instances, sessions, clients, has keyspace, table rows, checks revision,
                  nodes revision, revision at which windows last expired]
     1 Sessions  [1, [[id, node, attachment, ttl_ms, grace_ms], ...]]
-    2 Records   [2, service, revision, bucket or nil, [orphan id, ...], [record, ...]]
+    2 Records   [2, service, revision, [record, ...]]
     3 Windows   [3, [[client, [seq, index, outcome or nil, ...]], ...]]
     4 Bulk      [4, [[client, seq, [outcome, ...]], ...]]
     5 Checked   [5, [[service, id, declared health, why, [check, ...]], ...]]
@@ -45,11 +45,11 @@ The frames appear in this order:
 2. Access, Identity, Logouts, Trusted and Owned.
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows and Bulk.
-5. Records. A large service spans consecutive frames, and the first one lists its orphans.
+5. Records. A large service spans consecutive frames.
 6. Checked, Checks, Nodes, Revisions, Arrivals, Layers, Gone, Rules and Restored.
 7. The history, which consists of Rerouted and Block frames and one Latest.
 
-Sessions, clients, services, instances, orphans and checks are written in catalog order. That order
+Sessions, clients, services, instances and checks are written in catalog order. That order
 is part of the state, so a loaded catalog produces the same future snapshots as the original.
 
 The list of each session's instances is not stored, because it can be rebuilt from the records.
@@ -70,12 +70,10 @@ from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.trust_rules import TrustRule
-from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost._protocol.versions import NEWEST
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
-from waypost._server.catalog.eviction import Bucket
 from waypost._server.catalog.history import CHANGES_MAX, Block, EntryChanges, History
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog, Crash
@@ -178,8 +176,6 @@ class _Sessions(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 class _Records(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     service: ServiceName
     revision: Revision
-    bucket: Bucket | None
-    orphans: list[InstanceId]
     records: list[Record]
 
 
@@ -192,7 +188,7 @@ class _Bulk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class _Checked(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    rows: list[tuple[ServiceName, InstanceId, Health, str, States]]
+    rows: list[tuple[ServiceName, InstanceId, Health, str, States, bool]]
 
 
 class _NodeChecks(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
@@ -532,12 +528,11 @@ def _origin_frames(
 
 def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[_Payload]:
     for service in services:
-        orphans, rows = list(service.orphans), service.rows.values()
+        rows = service.rows.values()
         # Most services fit in one frame, and splitting would cost more than encoding them.
         fits = 0 < len(rows) <= _ROWS_PER_FRAME and sum(map(len, rows)) <= _BYTES_PER_FRAME
         for some in (rows,) if fits else _split(rows, _record_sizes):
-            yield _Records(service.name, service.revision, service.bucket, orphans, _array(some))
-            orphans = []
+            yield _Records(service.name, service.revision, _array(some))
 
 
 def _check_frames(
@@ -546,7 +541,10 @@ def _check_frames(
     nodes: dict[NodeName, NodeEntry],
     revisions: dict[ServiceName, Revision],
 ) -> Iterator[_Payload]:
-    checked = ((*key, each.declared, each.why, each.checks) for key, each in instances.items())
+    checked = (
+        (*key, each.declared, each.why, each.checks, each.is_evicted)
+        for key, each in instances.items()
+    )
     yield from map(_Checked, _batches(checked, _CHECKED_PER_FRAME))
     for of_nodes in _batches(node_checks.items(), _CHECKED_PER_FRAME):
         yield _NodeChecks(of_nodes)
@@ -664,7 +662,7 @@ class _Loader:
         self._keyspace_rows = 0
         self._access: _Access | None = None
         self._table_rows = 0
-        self._orphans = 0
+        self._silent: dict[InstanceKey, None] = {}
 
     def take(self, payload: _Payload) -> None:
         """Add the contents of one frame to the catalog."""
@@ -730,8 +728,7 @@ class _Loader:
             raise _damaged(
                 f"it has {self._table_rows} table rows, but its header declares {head.table_rows}"
             )
-        if self._orphans != services.orphan_count:
-            raise _damaged("its list of orphans does not match its records")
+        services.silent = self._silent
         self._check_keyspace(is_declared=head.has_keyspace)
         self._check_access()
         if not self._has_history:
@@ -779,8 +776,6 @@ class _Loader:
         if service is None:
             service = self._services[payload.service] = ServiceEntry(payload.service)
             service.revision = payload.revision
-            service.bucket = payload.bucket
-            service.orphans = dict.fromkeys(payload.orphans, True)
         name, find = service.name, self._catalog.sessions.find
         for record in payload.records:
             session_id, instance_id = record.session, record.instance.id
@@ -791,15 +786,8 @@ class _Loader:
                         f"an instance of {name!r} refers to the missing session {session_id!r}"
                     )
                 session.held.extend((name, instance_id))
-            elif record.suspect:
-                if instance_id in service.orphans:
-                    self._orphans += 1
-                # An instance on a node is also suspect while its agent is silent.
-                elif not (record.instance.node or is_unconfirmed(record)):
-                    raise _damaged(
-                        f"instance {instance_id!r} of {name!r} is an orphan but is not listed "
-                        "as one"
-                    )
+            if record.suspect:
+                self._silent[name, instance_id] = None
             service.rows[instance_id] = pack(record)
             if record.instance.node:
                 self._catalog.nodes.moved((name, instance_id), "", record.instance.node)
@@ -808,13 +796,13 @@ class _Loader:
         checks, nodes = self._catalog.checks, self._catalog.nodes
         match payload:
             case _Checked():
-                for service, instance_id, declared, why, states in payload.rows:
+                for service, instance_id, declared, why, states, is_evicted in payload.rows:
                     if instance_id not in self._services.get(service, ()):
                         raise _damaged(
                             f"it has checks for the missing instance {instance_id!r} of {service!r}"
                         )
                     node = self._services[service][instance_id].instance.node
-                    checked = CheckedInstance(declared, why, states, node)
+                    checked = CheckedInstance(declared, why, states, node, is_evicted)
                     checks.store((service, instance_id), checked)
             case _NodeChecks():
                 for node, states in payload.rows:

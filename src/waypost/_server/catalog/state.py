@@ -5,12 +5,11 @@ from itertools import filterfalse
 
 import msgspec
 
-from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
+from waypost._protocol.commands import ActFor, Command, Outcome
 from waypost._protocol.declarations import Entry, EntryChange
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, may_register
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.unconfirmed import without_mark
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
@@ -82,21 +81,12 @@ class Applied(msgspec.Struct):
     """
     reattached: list[SessionId] = []
     """The ids of the client sessions that this entry opened, reattached or ended."""
-    silences: list[ReportSilence] = []
-    """The reports about silent providers, except those that were out of date."""
-    refusals: list[str] = []
-    """The identities that have presented an expired token to a node."""
-    evicted: list[tuple[Record, str]] = []
-    """The instances whose own or whose agent's lease has expired, each with its owner's name."""
+    silenced: list[SessionId] = []
+    """The ids of the sessions that this entry reported as silent."""
     crashed: list[Record] = []
     """The last records of the instances that have crashed (see ``catalog.crashes``)."""
     removed_by_nomad: list[tuple[InstanceKey, str]] = []
     """The instances that an identity with a ``nomad`` grant removed, each with its owner's name."""
-    withdrawn: list[InstanceKey] = []
-    """The instances that a command took out of service, although they were no longer registered.
-
-    The list also has the instances whose agent has returned, because their health is known again.
-    """
     superseded: list[tuple[Record, int]] = []
     """The instances that a different session took over.
 
@@ -281,13 +271,6 @@ class Catalog:
         """Return the records that a session keeps alive, sorted by service and instance id."""
         return sorted(held_by(session, self.services), key=key_of)
 
-    def note_eviction(self, record: Record) -> None:
-        """Record that an instance is leaving service only because a lease has expired."""
-        share = self.owners.owned.get((record.instance.service, record.instance.id))
-        # The operator has no entry in the identity table, and cannot be revoked.
-        owner = share.owner if share and share.owner in self.identities.by_name else ""
-        self.applied.evicted.append((record, owner))
-
     def declared(self, record: Record) -> tuple[Health, str]:
         """Return an instance's health and reason as set by its provider or an operator.
 
@@ -295,7 +278,7 @@ class Catalog:
         """
         checked = self.checks.instances.get(key_of(record))
         if checked is None:
-            return record.health, without_mark(record.why)
+            return record.health, record.why
         return checked.declared, checked.why
 
     def check_on(

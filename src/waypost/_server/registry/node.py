@@ -28,7 +28,6 @@ from waypost._server.registry.freshness import AGE_UNKNOWN_MS, Freshness
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.registry.restores import PENDING, Restore
-from waypost._server.registry.sessions.expired_instances import ExpiredInstances
 from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
@@ -103,11 +102,10 @@ class Node:
             is_cut_off=self.freshness.is_cut_off,
             last_contact_ns=lambda other: self.peers.last_contact_ns(other),  # noqa: PLW0108
             move_clients=self.clients.move_all,
+            hold_ms=self.settings.silent_hold_ms,
         )
         self.sessions = self.liveness.sessions
         """The sessions that this node keeps alive."""
-        self.eviction_pause = self.liveness.pause
-        self.expired_instances = ExpiredInstances(lambda: self.catalog)
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""
         self.admission = Admission()
@@ -119,7 +117,6 @@ class Node:
         self._failure: WaypostError | None = None
         self.ticker = Ticker(self.tick, lambda late_ns: self.liveness.stalled(late_ns, clock()))
         self.commands_applied = 0
-        self.problems.add(lambda: [] if self.is_cut_off else self.eviction_pause.problems())
         self.problems.add_readiness(self._readiness_problems)
         self.problems.add_readiness(self.restore.problems)
         self.problems.add(self.ticker.problems)
@@ -222,7 +219,6 @@ class Node:
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied)
         self.liveness.applied(applied)
-        self.expired_instances.applied(applied)
         if applied.attributed and self.audit_trail is not None:
             self.audit_trail.applied(index, applied)
         if applied.has_new_access:
@@ -262,7 +258,6 @@ class Node:
         """Switch to a catalog from a peer's snapshot, and bring all watchers up to date."""
         before, self.catalog = self.catalog, catalog
         self.replica.catalog = catalog
-        self.expired_instances.clear()
         self.observers.restored(before, catalog)
         self._notify_access_change()
         self.liveness.reconcile(self.clock())
@@ -356,11 +351,11 @@ class Node:
         return held
 
     def owned(self, session: str) -> OwnedSession | None:
-        """Return a session that this node owns, or None if the session has moved or is expiring."""
+        """Return a session that this node owns, or None if the session has moved or is silent."""
         held, known = self.sessions.find(session), self.catalog.sessions.find(session)
         if held is None or known is None or known.attachment != held.attachment:
             return None
-        return None if held.is_expiring else held
+        return None if held.silent else held
 
     def tick(self) -> None:
         """Run the node's periodic work."""
@@ -370,7 +365,6 @@ class Node:
         self.restore.tick()
         self.liveness.tick(now)
         self.awaited.extend(self.writes.tick(now) / 1e9)
-        self.expired_instances.forget_old(self.writes.cluster_ms(now))
         if self.audit_trail is not None:
             self.audit_trail.tick()
         if self.clients.is_rebalance_due(now):

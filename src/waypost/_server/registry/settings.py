@@ -5,6 +5,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.service_hosts import DEFAULT_SITE
+from waypost._server.catalog.eviction import HOLD_MS
 
 KEYS_BYTES_MAX: Final = 256 << 20
 """The default size limit of the key-value store.
@@ -26,6 +27,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The lowercase name of the local site."""
     keys_bytes_max: int = KEYS_BYTES_MAX
     """The size limit of the key-value store."""
+    silent_hold_ms: int = HOLD_MS
+    """The longest time for which a silent instance is kept. The leader's value applies."""
     runs_scripts: bool = False
     """Whether local programs may register checks that run scripts on this machine."""
     collects_traffic: bool = True

@@ -547,7 +547,7 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
 async def deregister_service(call: Call) -> BufferedResponse:
     """Remove a service and its checks from the node."""
     agent = Agent(call)
-    record = await _require_record(call, is_leaving=True)
+    record = await _require_record(call)
     records = [record]
     if is_of_job(record) and agent.is_nomad:
         # Another job may have copied the id, and must not be removed in place of the original.
@@ -566,7 +566,7 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     is_on, reason = _enable(call, "service")
     if not call.rest:
         raise ConsulError(400, "Missing service ID")
-    record = await _require_record(call, is_leaving=is_on)
+    record = await _require_record(call)
     instance = record.instance
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"
     key, overrides = (instance.service, instance.id), call.features.overrides
@@ -603,7 +603,6 @@ async def node_maintenance(call: Call) -> BufferedResponse:
             id=NODE_MAINTENANCE, name="Node Maintenance Mode", kind="manual", notes=reason
         )
         await call.write([PutCheck("", "", agent.node, check, "critical")])
-        await call.withdraw(agent.node)
     elif any(
         state.check.id == NODE_MAINTENANCE
         for state in call.reads.catalog.checks.of_node(agent.node)
@@ -612,15 +611,10 @@ async def node_maintenance(call: Call) -> BufferedResponse:
     return _EMPTY
 
 
-async def _require_record(call: Call, *, is_leaving: bool) -> Record:
-    """Return the instance whose service id is in the path, or raise a 404 error.
-
-    If ``is_leaving`` is true, an expired instance with that id is withdrawn first.
-    """
+async def _require_record(call: Call) -> Record:
+    """Return the instance whose service id is in the path, or raise a 404 error."""
     agent, service_id = Agent(call), call.rest
     record = await agent.find_latest(service_id)
-    if is_leaving and service_id:
-        await call.withdraw(agent.node, service_id)
     if record is None:
         shared = f" Containers share their services only through an agent. {USE_AGENT}."
         raise ConsulError(

@@ -20,7 +20,6 @@ from waypost._server.api.consul.bodies import decode
 from waypost._server.api.consul.catalog_view import CatalogView
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import Test, parse
-from waypost._server.api.consul.names import service_id_of
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Response, compacted, response_of
@@ -273,12 +272,6 @@ class Call(msgspec.Struct):
         """
         key = identity_name(PRINCIPAL.get()), node, service_id
         return self.state.registering.run(key, register, self.request.held_back)
-
-    async def withdraw(self, node: NodeName, service_id: str = "") -> None:
-        """Stop the last-resort calls to an expired service, or to all expired ones on a node."""
-        await self.registry.withdraw_on_node(
-            node, lambda instance: service_id in ("", service_id_of(instance))
-        )
 
     async def written(self, revision: Revision) -> None:
         """Wait until this node has applied ``revision``, so that the client can read its write."""

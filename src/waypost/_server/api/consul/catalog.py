@@ -274,7 +274,6 @@ async def deregister(call: Call) -> BufferedResponse:
         if held is not None:
             commands.append(DropCheck(held.service, held.id, held.node, form.checkid))
     else:
-        await call.withdraw(form.node, form.serviceid)
         records = await call.state.on_node(form.node, form.serviceid)
         own = [each for each in records if may_change(catalog, each)]
         commands = [Deregister(each.instance.service, each.instance.id) for each in own or records]

@@ -334,32 +334,10 @@ async def transact(call: Call) -> BufferedResponse:
     index = await call.read(CONSTANT) if is_reading else 0
     revision, done = await call.features.keys.transact(operations)
     await call.written(revision)
-    await _withdraw_deleted(call, steps, done)
     if done.missed:
         return _conflict(call, _errors(steps, done))
     response = _TxnResponse(_results(call, done), None)
     return call.reply(response, max(index, revision)) if is_reading else call.plain(response)
-
-
-async def _withdraw_deleted(call: Call, steps: list[_Step], done: Transacted) -> None:
-    """Stop the last-resort calls to the expired instances that a transaction deletes.
-
-    ``delete-cas`` always fails for an expired instance, because the instance has no index anymore.
-    The deletions therefore count unless an operation of another kind has failed.
-    """
-    deletions = {
-        number: step
-        for number, step in enumerate(steps)
-        if isinstance(step, NodeStep | ServiceStep) and _VERBS[step.verb] == "delete"
-    }
-    if any(number not in deletions for number, _ in done.missed):
-        return
-    for step in deletions.values():
-        if isinstance(step, NodeStep):
-            await call.withdraw(step.node.node)
-        else:
-            form = step.service
-            await call.withdraw(step.node, form.id or form.name or form.service)
 
 
 def _decode_steps(content: bytes) -> list[_StepForm]:

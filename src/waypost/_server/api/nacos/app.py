@@ -307,8 +307,6 @@ class NacosApi(HttpApi[_Route]):
         # An operator may enable an instance again while its provider is restarting.
         key = key_of(before) if before else self._registrations.retained_override(name, host)
         if key is None:
-            if not host.enabled or host.own_weight == 0:
-                await self._registrations.withdraw(name, host)
             raise _unknown(given)
         enabled = given.enable if given.enabled is None else given.enabled
         weight = None if given.weight is None else host.own_weight

@@ -554,8 +554,6 @@ class ConnectedClient(GrpcConnection):
         host = await registrations.locate(name, host)
         record = await registrations.find_latest(name, host)
         stood_by = host.ephemeral and self._standby and self._standby.forget(id_of(name, host))
-        if record is None:
-            await registrations.withdraw(name, host)
         if record is None or is_ephemeral(record) != host.ephemeral:
             return
         owned = self._node.owned(record.session)

@@ -212,7 +212,7 @@ class Registrations:
     async def renew(self, name: NacosName, host: Host) -> Record | None:
         """Handle a heartbeat. Return the record, or None if the host must be registered again."""
         record = await self.find_latest(name, await self.locate(name, host))
-        if record is None or (record.suspect and not record.session):
+        if record is None:
             return None
         try:
             if not self._registry.is_connected(*key_of(record)):
@@ -244,14 +244,6 @@ class Registrations:
         commands += [Deregister(each.service, each.id) for each in gone]
         if commands:
             await self._write(commands)
-        if not hosts:
-            # Clients deregister a batch by sending an empty one. The hosts may have expired with an
-            # earlier connection, and the node does not know which client that connection had.
-            for each in name.services:
-                _, expired = await self._node.expired_instances.of(each)
-                await self._registry.withdraw(
-                    key_of(record) for record in expired if name_of(record.instance) == name
-                )
 
     async def deregister(self, name: NacosName, host: Host) -> None:
         """Deregister a host.
@@ -260,20 +252,16 @@ class Registrations:
         registered with a different ``ephemeral`` flag.
         """
         record = await self.find_latest(name, await self.locate(name, host))
-        if record is None:
-            await self.withdraw(name, host)
-        elif is_ephemeral(record) == host.ephemeral and not self._registry.is_connected(
-            *key_of(record)
+        if (
+            record is not None
+            and is_ephemeral(record) == host.ephemeral
+            and not self._registry.is_connected(*key_of(record))
         ):
             await self.remove(record)
 
     async def remove(self, record: Record) -> None:
         with contextlib.suppress(UnknownInstance, UnknownService):
             await self._registry.deregister(*key_of(record))
-
-    async def withdraw(self, name: NacosName, host: Host) -> None:
-        """Stop consumers from calling an instance as a last resort after its lease has expired."""
-        await self._registry.withdraw((service, id_of(name, host)) for service in name.services)
 
     async def remove_unless_alive(self, record: Record) -> None:
         """Deregister an instance whose session may belong to a connection on another node.

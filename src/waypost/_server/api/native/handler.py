@@ -105,7 +105,6 @@ _AGENT_REQUESTS: Final = (
 )
 _PER_SERVICE_REQUESTS: Final = (
     wire.WATCH,
-    wire.EXPIRED,
     wire.READY,
     wire.CHECKS,
     wire.DRAIN,
@@ -320,8 +319,6 @@ class RequestHandler:
                 self._watches.begin(
                     frame_id, _bounded(wire.decode_watch(body)), self._principal, self._reads
                 )
-            case wire.EXPIRED:
-                self._expired(frame_id, wire.decode_expired(body))
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
@@ -659,17 +656,6 @@ class RequestHandler:
             wire.DRAINED,
             lambda: registry.drain(service, drain.id, drain.deadline_ms, drain.incarnation),
         )
-
-    def _expired(self, frame_id: int, request: wire.Expired) -> None:
-        service = validate_service(request.service)
-
-        async def respond() -> wire.Resolved:
-            revision, records = await self._node.expired_instances.for_consumer(request)
-            return wire.Resolved(revision, self._node.age_ms, "follower", bool(records), records)
-
-        self._require(wire.EXPIRED, "resolve", service)
-        self._node.admit("list")
-        self._respond_later(frame_id, wire.RESOLVED, respond)
 
     def _verify(self, frame_id: int, verify: wire.Verify) -> None:
         service = validate_service(verify.service)

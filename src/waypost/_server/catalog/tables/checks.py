@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, worst
 from waypost._server.catalog.overlay import overlay
-from waypost.model import Health, InstanceKey, Revision, ServiceName
+from waypost.model import Health, InstanceKey, Revision, ServiceName, Silence
 
 States = tuple[CheckState, ...]
 """All checks of one instance or node, sorted by check id."""
@@ -25,6 +25,8 @@ class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
     """The instance's own checks. Node checks are stored in ``CheckTable.nodes``."""
     node: NodeName = ""
     """The node that the instance runs on. ``CheckTable.put`` sets this field."""
+    is_evicted: bool = False
+    """Whether silent checks make the instance critical. The flag lasts until none is silent."""
 
 
 class CheckTable:
@@ -129,8 +131,26 @@ class CheckTable:
         if not checked.checks and not of_node:
             self.store(key, None)
             return checked.declared, checked.why
-        self.store(key, replace(checked, node=node))
-        return worst(checked.declared, checked.why, (*checked.checks, *of_node))
+        states, before = (*checked.checks, *of_node), self.instances.get(key)
+        heard = [state for state in states if not state.is_silent]
+        was_evicted = checked.is_evicted or (before is not None and before.is_evicted)
+        is_evicted = was_evicted and len(heard) < len(states)
+        self.store(key, replace(checked, node=node, is_evicted=is_evicted))
+        return worst(checked.declared, checked.why, states if is_evicted else heard)
+
+    def silence_of(self, key: InstanceKey) -> Silence | None:
+        """Return the silence that an instance's checks report, unless it has been evicted."""
+        checked = self.instances.get(key)
+        if checked is None or checked.is_evicted:
+            return None
+        # The node's checks come first, because a silent agent explains the others.
+        for state in (*self.of_node(checked.node), *checked.checks):
+            if state.is_silent:
+                check = state.check
+                lease_ms = check.ttl_ms or check.interval_ms + check.probe_timeout_ms
+                is_ttl = check.kind == "ttl" and not state.node
+                return Silence("ttl" if is_ttl else "check", state.since_ms - lease_ms, lease_ms)
+        return None
 
     def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
         """Replace an instance's entry, or remove it if ``checked`` is None."""

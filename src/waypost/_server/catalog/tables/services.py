@@ -1,18 +1,10 @@
-"""Store the instance records of each service.
-
-An *orphan* is an instance whose session has expired, but whose eviction was delayed by the rate
-limit.
-"""
+"""Store the instance records of each service."""
 
 from collections.abc import Iterator, Mapping, ValuesView
 from typing import Any
 
-from msgspec.structs import replace
-
 from waypost._protocol.commands import Refused
-from waypost._protocol.unconfirmed import is_unconfirmed, with_mark
 from waypost._server.catalog.capture import Capture
-from waypost._server.catalog.eviction import Bucket, take_budget
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.overlay import overlay
 from waypost._server.catalog.rows import Row, pack, unpack
@@ -32,25 +24,17 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 class ServiceEntry(Mapping[InstanceId, Record]):
     """The records of one service by instance id. A record is decoded each time it is read.
 
-    The order of ``rows`` and of ``orphans`` is part of the state, and snapshots preserve it.
-
-    Invariants:
-
-    - ``orphans`` contains exactly the instances whose session has expired, but whose eviction the
-      rate limit delays, oldest first. Their records are suspect and have no session.
-    - ``rows`` is never empty between log entries.
+    The order of ``rows`` is part of the state, and snapshots preserve it. It is never empty between
+    log entries.
     """
 
-    __slots__ = ("bucket", "name", "orphans", "revision", "rows")
+    __slots__ = ("name", "revision", "rows")
 
     def __init__(self, name: ServiceName) -> None:
         self.name = name
         self.rows: dict[InstanceId, Row] = {}
         self.revision: Revision = 0
         """The revision of the latest change to the instances or the rule, including removals."""
-        self.orphans: dict[InstanceId, bool] = {}
-        self.bucket: Bucket | None = None
-        """The service's remaining eviction budget. None means a full budget."""
 
     def __getitem__(self, instance_id: InstanceId) -> Record:
         return unpack(self.rows[instance_id])
@@ -73,26 +57,19 @@ class ServiceEntry(Mapping[InstanceId, Record]):
         return dict(enumerate(map(unpack, self.rows.values()))).values()
 
     def copy(self) -> "ServiceEntry":
-        """Return a copy. The rows and the bucket are immutable, so they can be shared."""
+        """Return a copy. The rows are immutable, so they can be shared."""
         copy = ServiceEntry(self.name)
         copy.rows, copy.revision = self.rows.copy(), self.revision
-        copy.orphans, copy.bucket = self.orphans.copy(), self.bucket
         return copy
 
     def overlaid(self) -> "ServiceEntry":
         copy = ServiceEntry(self.name)
-        copy.rows, copy.orphans = overlay(self.rows), overlay(self.orphans)
+        copy.rows = overlay(self.rows)
         return copy
 
 
 class ServiceTable:
-    """All services that have at least one instance.
-
-    Invariants:
-
-    - ``instance_count`` and ``orphan_count`` are the totals over all services.
-    - ``orphaned`` contains exactly the services that have orphans.
-    """
+    """All services that have at least one instance."""
 
     __slots__ = (
         "author",
@@ -102,14 +79,13 @@ class ServiceTable:
         "changes",
         "instance_count",
         "lanes",
-        "orphan_count",
-        "orphaned",
+        "silent",
     )
 
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
         self.by_name = by_name = {} if by_name is None else by_name
-        self.orphaned = {name: each for name, each in by_name.items() if each.orphans}
-        self.orphan_count = sum(len(each.orphans) for each in self.orphaned.values())
+        self.silent: dict[InstanceKey, None] = {}
+        """An index of the suspect instances."""
         self.instance_count = sum(map(len, by_name.values()))
         self.lanes: dict[ServiceName, tuple[str, ...]] = {}
         """The sorted lanes that have instances, for each service that has such a lane."""
@@ -126,7 +102,6 @@ class ServiceTable:
     def overlaid(self) -> "ServiceTable":
         copy = ServiceTable()
         copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)
-        copy.orphaned = overlay(self.orphaned)
         copy.lanes = overlay(self.lanes)
         return copy
 
@@ -140,8 +115,7 @@ class ServiceTable:
     def put(self, service: ServiceEntry, before: Record | None, record: Record) -> None:
         """Store an instance's record, replacing ``before`` if it is not None.
 
-        If this is the service's first instance, also add the service to the table. An unconfirmed
-        instance stays unconfirmed for as long as it is suspect.
+        If this is the service's first instance, also add the service to the table.
         """
         if service.revision != record.revision:
             self._begin_change(service, record.revision)
@@ -153,14 +127,10 @@ class ServiceTable:
                 self.by_name[service.name] = service
                 self._index_lane(service.name)
             self.instance_count += 1
-        elif before.suspect or record.suspect:
-            if record.suspect and is_unconfirmed(before):
-                record = replace(record, why=with_mark(record.why))
-            # The instances of a silent agent are also suspect without a session, but never had one.
-            was_orphan = instance_id in service.orphans
-            had_session = was_orphan or bool(before.session)
-            if was_orphan != (had_session and record.suspect and not record.session):
-                (self._drop_orphan if was_orphan else self._add_orphan)(service, instance_id)
+        if record.suspect:
+            self.silent[service.name, instance_id] = None
+        elif self.silent:
+            self.silent.pop((service.name, instance_id), None)
         service.rows[instance_id] = row = pack(record)
         self.changes.append((service.name, kind, self.author, row))
 
@@ -191,8 +161,7 @@ class ServiceTable:
         """
         self._begin_change(service, last.revision)
         del service.rows[last.instance.id]
-        if last.instance.id in service.orphans:
-            self._drop_orphan(service, last.instance.id)
+        self.silent.pop((service.name, last.instance.id), None)
         self.instance_count -= 1
         if not service.rows:
             del self.by_name[service.name]
@@ -204,15 +173,6 @@ class ServiceTable:
         if (service := self.by_name.get(name)) is not None:
             self._begin_change(service, revision)
         self.changed[name] = None
-
-    def take_evictions(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
-        """Return how many of the ``wanted`` evictions the service's rate limit allows now.
-
-        The allowed evictions are deducted from the service's token bucket.
-        """
-        self.keep(service)
-        granted, service.bucket = take_budget(service.bucket, len(service.rows), wanted, now_ms)
-        return granted
 
     def _begin_change(self, service: ServiceEntry, revision: Revision) -> None:
         """Prepare a service for modification by the current log entry."""
@@ -238,17 +198,6 @@ class ServiceTable:
                 self.lanes[service] = tuple(sorted(lanes))
             else:
                 del self.lanes[service]
-
-    def _add_orphan(self, service: ServiceEntry, instance_id: InstanceId) -> None:
-        service.orphans[instance_id] = True
-        self.orphaned[service.name] = service
-        self.orphan_count += 1
-
-    def _drop_orphan(self, service: ServiceEntry, instance_id: InstanceId) -> None:
-        del service.orphans[instance_id]
-        if not service.orphans:
-            del self.orphaned[service.name]
-        self.orphan_count -= 1
 
 
 def key_of(record: Record) -> InstanceKey:

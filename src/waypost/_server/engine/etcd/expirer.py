@@ -61,7 +61,7 @@ class Expirer:
             self._owner_names, self._sessions_of, self._count_of, self._last_contact_ns
         )
         self._due: list[Command] = []
-        self._lost_nodes = LostNodes(node.name, owners, self._due.append, node.eviction_pause)
+        self._lost_nodes = LostNodes(node.name, owners, self._due.append, node.liveness.report)
 
     async def run(self) -> None:
         """Periodically expire the sessions of failed nodes, and write snapshots when due."""
@@ -95,7 +95,7 @@ class Expirer:
         self._due.clear()
         for start in range(0, len(due), _EXPIRES_PER_BATCH):
             part = encode_part(due[start : start + _EXPIRES_PER_BATCH])
-            payload = encode_batch(self._node.catalog.now_ms, [part])
+            payload = encode_batch(self._node.writes.cluster_ms(self._clock()), [part])
             self._log.append(payload, 0, guard=guard)
 
     def _sessions_of(self, name: str) -> list[Session]:

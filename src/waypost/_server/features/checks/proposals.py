@@ -51,7 +51,10 @@ class Proposals:
         """Propose a new status and output for a check."""
         service, instance_id, node, check_id = entry.key
         self.offer(
-            entry, ReportCheck(service, instance_id, node, check_id, result.status, result.output)
+            entry,
+            ReportCheck(
+                service, instance_id, node, check_id, result.status, result.output, result.is_silent
+            ),
         )
 
     def offer(self, entry: RosterEntry, *commands: Command) -> None:

@@ -1,6 +1,6 @@
 """Deregister the instances and machines whose checks have stayed critical for too long.
 
-Nothing is deregistered while many providers are silent together (see ``eviction_pause``).
+An instance is not deregistered while ``catalog.eviction`` keeps it.
 """
 
 import asyncio
@@ -56,10 +56,7 @@ class Reaper:
             # recently. The instance may have recovered during the outage, when it could not report
             # its status.
             return
-        pause = self._node.eviction_pause
-        if pause.waits_for_agent(entry.key) or pause.keeps(entry.key):
-            return
-        if pause.waits_for_probes(entry.key):
+        if (state.service, state.id) in self._node.catalog.services.silent:
             return
         self._proposals.offer(
             entry,

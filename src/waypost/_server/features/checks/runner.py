@@ -9,7 +9,7 @@ probe is slow to complete, a second probe starts in parallel. A failure therefor
 failed probes, but is still detected within the interval plus the timeout. A new target has a grace
 period of one interval. In a cluster, another member runs the second probe (see ``peer_probes``).
 
-If many targets accept no connection, their checks may keep their status (see ``silent_targets``).
+A probe without a connection reports a silence, about which ``catalog.eviction`` decides.
 
 A check that was registered through an agent is probed by that agent. Its node only verifies that
 the agent exists, and deregisters the instance if the check stays critical.
@@ -49,6 +49,7 @@ from waypost._server.features.checks.assignment import (
     at_host,
     from_outside,
     has_agent,
+    is_remote,
     machine_host,
     owner_of,
     required_node,
@@ -66,7 +67,6 @@ from waypost._server.features.checks.schedule import (
     next_s,
     second_s,
 )
-from waypost._server.features.checks.silent_targets import SilentTargets
 from waypost._server.features.checks.ttl_checks import TtlChecks
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
@@ -176,7 +176,6 @@ class CheckRunner:
         self._is_cut_off = False
         self._proposals = Proposals(node, lambda: self._is_cut_off, self._probe_in)
         self._ttls = TtlChecks(node, self._proposals)
-        self._silent = SilentTargets(node, self._proposals)
         self._reaper = Reaper(node, self._proposals)
         self._has_warned = False
         """True once a warning about a skipped probe has been logged.
@@ -314,10 +313,19 @@ class CheckRunner:
             if timer is not None:
                 timer.cancel()
         entry.timer = entry.second = entry.reap = None
-        self._silent.forget(entry)
         entry.cancel_probes()
 
     # Probing
+
+    def _may_be_cut_off(self, entry: RosterEntry, check: Check, result: ProbeResult) -> bool:
+        """Return True if a lost route is a likely reason why a probe got no connection.
+
+        Loopback has no route to lose. A refusal is more often a crash than a firewall, so it is
+        doubted only for an instance with a session, which would end if the provider had crashed.
+        ``OwnedSessions.port_tested`` decides that from the way the session's connection ended.
+        """
+        record = (self._node.catalog.service(entry.key[0]) or {}).get(entry.key[1])
+        return is_remote(check) and (not result.is_refused or bool(record and record.session))
 
     def _probe_in(self, entry: RosterEntry, delay_s: float) -> None:
         if entry.timer is not None:
@@ -415,7 +423,7 @@ class CheckRunner:
         except Exception as error:
             log.exception("The probe for check %s failed unexpectedly.", entry.key)
             result = ProbeResult("critical", f"The probe failed: {error}")
-        if result.is_silent and not self._silent.may_be_cut_off(entry, requested, result):
+        if result.is_silent and not self._may_be_cut_off(entry, requested, result):
             result = msgspec.structs.replace(result, is_silent=False)
         self.probed += 1
         entry.is_slow = result.is_slow
@@ -452,7 +460,6 @@ class CheckRunner:
         state = self._proposals.state_of(entry)
         if state is None or entry.is_proposing:
             return
-        self._silent.probed(entry, state, result)
         check = state.check
         is_first = not state.output or entry.appears_by_s > 0
         if result.status != "critical" and confirmed_by(self._node.catalog, state):
@@ -470,7 +477,7 @@ class CheckRunner:
         if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
             is_first = is_other = False  # Only one member has failed to reach the target so far.
         if is_first or is_other or (is_sure and result.status != state.status):
-            self._silent.report(entry, state, result)
+            self._proposals.report(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
             # The result differs from the current status. Probe again soon to confirm the result,
             # instead of waiting for a full interval.

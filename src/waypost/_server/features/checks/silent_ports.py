@@ -1,4 +1,4 @@
-"""Test the port of a provider that has lost its connection, or whose eviction is paused.
+"""Test the port of a provider whose session is silent.
 
 A connection also breaks if a firewall rejects it or a proxy restarts, so only a refused connection
 to the provider's own port shows that the provider has died. ``registry.sessions.leases`` requests
@@ -14,7 +14,7 @@ from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.node import Node
 from waypost._server.registry.sessions.leases import OwnedSession
 from waypost._server.tenants import FairQueue
-from waypost.model import Instance
+from waypost.model import Instance, is_resolvable
 
 PORTS_PER_S: Final = 50
 """The rate of tests. With their timeout of a second, they fit one tenant's share of connections."""
@@ -28,13 +28,14 @@ class SilentPorts:
         self._reachability = reachability
         self._lost = FairQueue[OwnedSession]()
         """The sessions in their grace period, which ends soon. They are tested first."""
-        self._paused = FairQueue[OwnedSession]()
+        self._others = FairQueue[OwnedSession]()
         self._task: asyncio.Task[None] | None = None
         node.sessions.test_port = self._add
         node.on_stop.append(self._close)
 
     def _add(self, held: OwnedSession) -> None:
-        (self._lost if held.is_in_grace else self._paused).push(self._owner_of(held), held)
+        is_in_grace = held.silent is not None and self._node.clock() < held.silent.grace_until_ns
+        (self._lost if is_in_grace else self._others).push(self._owner_of(held), held)
         if self._task is None or self._task.done():
             # The task outlives the connection, so it must not retain the connection's principal.
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -48,7 +49,7 @@ class SilentPorts:
         tests: set[asyncio.Task[None]] = set()
         async with asyncio.TaskGroup() as group:
             # Keep polling while tests are running, so that a slow test delays no other.
-            while (queue := self._lost or self._paused) or tests:
+            while (queue := self._lost or self._others) or tests:
                 if (held := queue.pop()) is not None:
                     if (instance := self._instance_of(held)) is None:
                         await asyncio.sleep(0)
@@ -61,16 +62,16 @@ class SilentPorts:
         return self._node.catalog.owners.owner_of((SESSION, held.id))
 
     def _instance_of(self, held: OwnedSession) -> Instance | None:
-        """Return an instance that is worth keeping, or None if the session has none or moved."""
+        """Return the instance to test, or None if the session has none or moved."""
         catalog = self._node.catalog
         session = catalog.sessions.find(held.id)
         if session is None or session.attachment != held.attachment:
             return None
-        records = (record for record in catalog.held(session) if record.health != "draining")
+        records = sorted(catalog.held(session), key=lambda record: not is_resolvable(record))
         return next((record.instance for record in records), None)
 
     async def _test(self, held: OwnedSession, instance: Instance) -> None:
         state = await self._reachability.port_state(
             instance.host, instance.port, held.origin, self._owner_of(held)
         )
-        self._node.sessions.port_tested(held, state)
+        self._node.sessions.port_tested(held, state, self._node.clock())

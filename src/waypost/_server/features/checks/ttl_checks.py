@@ -1,28 +1,21 @@
 """Expire the TTL checks that are not renewed in time.
 
-A renewal that confirms the current status is not written to the log. While many providers are
-silent together (see ``eviction_pause``), a check does not expire if that would leave its service
-without usable instances. The session of an agent then gets the output ``AGENT_SILENT`` instead of
-the status "critical", so every node knows its state, even after a restart. The checks on the
-agent's machine wait for the agent, because they are renewed through it.
+A renewal that confirms the current status is not written to the log. An expired check is
+critical and silent, and ``catalog.eviction`` decides about its instances.
 """
 
 import asyncio
 from typing import Final
 
 from waypost._protocol.health_checks import (
-    AGENT_SILENT,
     CheckState,
     agent_session,
     is_agent_session,
-    is_paused_agent,
 )
-from waypost._server.catalog.checks import has_lock_session
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.proposals import RETRY_S, Proposals
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
-from waypost._server.registry.sessions.eviction_pause import OVERDUE_SHARE
 
 STALL_S: Final = 0.25
 """How late a timer must fire to indicate a stall of this process. Normal jitter is far lower."""
@@ -35,11 +28,6 @@ TTL_EXPIRED: Final = "TTL expired"
 """The start of the output of a TTL check that was not renewed in time."""
 _AGENT_DEAD: Final = "Agent not live or unreachable"
 """The output of an agent's session that has expired. The text is Consul's."""
-_AGENT_INTERVAL_SHARE: Final = 0.5
-"""The renewal interval that the pause assumes for an agent, as a share of the session's TTL.
-
-Two silent agents then wait 8 s for a third provider, which may have the default lease of 10 s.
-"""
 
 
 class TtlChecks:
@@ -57,13 +45,7 @@ class TtlChecks:
 
     def reported(self, entry: RosterEntry) -> None:
         """Restart the TTL after a log entry has updated the check."""
-        state = self._proposals.state_of(entry)
-        if is_paused_agent(state):
-            return
-        if state is not None and not state.output.startswith((TTL_EXPIRED, _AGENT_DEAD)):
-            self._note_renewal(entry)
-        else:
-            self.restart(entry)
+        self.restart(entry)
 
     def renew(self, entry: RosterEntry) -> bool:
         """Restart the TTL without a write. Return False if the renewal needs one."""
@@ -74,15 +56,8 @@ class TtlChecks:
             # The check may have just expired. A renewal would then change the check's status, and
             # that requires a log write.
             return False
-        self._note_renewal(entry)
-        return True
-
-    def _note_renewal(self, entry: RosterEntry) -> None:
-        """Record a renewal by the check's provider."""
-        interval_s = self._loop.time() - entry.renewed_s
-        entry.renewal_interval_s = max(entry.renewal_interval_s, interval_s)
         self.restart(entry)
-        self._node.eviction_pause.heard(entry.key)
+        return True
 
     def restart(self, entry: RosterEntry) -> None:
         """Let the TTL begin now."""
@@ -95,10 +70,7 @@ class TtlChecks:
         late_s = now_s - entry.due_s
         state = self._proposals.state_of(entry)
         ttl_ms = entry.state.check.ttl_ms
-        silent_ms = ttl_ms + int(late_s * 1000)
         is_pending = state is not None and state.status != "critical"
-        if is_pending and silent_ms >= OVERDUE_SHARE * ttl_ms:
-            self._node.eviction_pause.overdue(entry.key, silent_ms, ttl_ms)
         if late_s >= STALL_S and is_pending:
             # The timer fired late, which means that this process was stalled. A renewal may still
             # be waiting to be read, so postpone the expiry.
@@ -112,18 +84,14 @@ class TtlChecks:
         self._arm_ttl(entry)
 
     def _expire(self, entry: RosterEntry, state: CheckState) -> None:
-        """Propose the result of a check whose TTL has passed, unless eviction is paused."""
+        """Propose the result of a check whose TTL has passed."""
         ttl_ms = state.check.ttl_ms
         if is_agent_session(state):
-            interval_ns = int(_AGENT_INTERVAL_SHARE * ttl_ms * 1e6)
-            if not self._node.eviction_pause.keeps(entry.key, interval_ns=interval_ns):
-                self._proposals.report(entry, ProbeResult("critical", _AGENT_DEAD))
-            elif not is_paused_agent(state):
-                self._proposals.report(entry, ProbeResult("passing", AGENT_SILENT))
-        elif not self._is_kept(entry):
+            why = _AGENT_DEAD
+        else:
             last = f" Last output: {state.output}" if state.output else ""
             why = f"{TTL_EXPIRED} after {ttl_ms / 1000:g} s without a report.{last}"
-            self._proposals.report(entry, ProbeResult("critical", why))
+        self._proposals.report(entry, ProbeResult("critical", why, is_silent=True))
 
     def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:
         """Return True if an agent may be failing over with a timely renewal of this TTL check.
@@ -144,23 +112,5 @@ class TtlChecks:
         )
 
     def _arm_ttl(self, entry: RosterEntry) -> None:
-        """Schedule a TTL check's timer for when the check is overdue, or else when it expires."""
-        now_s = self._loop.time()
-        overdue_s = entry.due_s - (1 - OVERDUE_SHARE) * entry.state.check.ttl_ms / 1000 + 0.002
-        at_s = overdue_s if overdue_s > now_s + 0.001 else max(entry.due_s, now_s + 0.001)
+        at_s = max(entry.due_s, self._loop.time() + 0.001)
         entry.timer = self._loop.call_at(at_s, self._on_ttl_timer, entry)
-
-    def _is_kept(self, entry: RosterEntry) -> bool:
-        """Return True if a TTL check keeps its status because eviction is paused.
-
-        Unless its agent is silent, the instance does not become suspect and still receives calls,
-        so it is kept only if its service has no other usable instance. A check that a lock session
-        depends on always expires on time.
-        """
-        if has_lock_session(self._node.catalog, entry.key):
-            return False
-        pause = self._node.eviction_pause
-        interval_ns = int(entry.renewal_interval_s * 1e9)
-        return pause.waits_for_agent(entry.key, interval_ns) or pause.keeps(
-            entry.key, interval_ns=interval_ns, only_if_all_silent=True
-        )

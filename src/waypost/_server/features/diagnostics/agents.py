@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.health_checks import agent_session, is_live_agent, is_paused_agent
+from waypost._protocol.health_checks import agent_session, is_live_agent
 from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
@@ -67,7 +67,9 @@ class AgentSurvey:
             if is_live_agent(session := agent_session(states)):
                 up += 1
             elif session is not None:
-                is_recent = is_paused_agent(session) or now_ms - session.since_ms < SILENT_MS
+                is_recent = (
+                    session is not None and session.is_silent
+                ) or now_ms - session.since_ms < SILENT_MS
                 (silent if is_recent else gone).append(session.node)
             yield
         self._up, self._silent, self._gone = up, sorted(silent), sorted(gone)

@@ -40,7 +40,7 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
         metric("waypost_revision", status.revision),
         metric("waypost_services", status.services),
         metric("waypost_instances", status.instances),
-        metric("waypost_suspects", catalog.services.orphan_count),
+        metric("waypost_suspects", len(catalog.services.silent)),
         metric("waypost_eviction_paused", status.eviction_paused),
         metric("waypost_sessions", status.sessions),
         metric("waypost_connections", status.connections),

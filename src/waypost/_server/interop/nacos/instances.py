@@ -185,11 +185,8 @@ def health_of(host: Host) -> tuple[Health, str]:
 
 
 def is_ephemeral(record: Record) -> bool:
-    """Return True if the instance is tied to a client session.
-
-    This includes a suspect instance whose session has expired and that is waiting for eviction.
-    """
-    return bool(record.session) or record.suspect
+    """Return True if the instance is tied to a client session."""
+    return bool(record.session)
 
 
 def host_of(name: NacosName, record: Record) -> ListedHost:

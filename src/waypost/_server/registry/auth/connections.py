@@ -234,7 +234,6 @@ class ClientInfo(Holder):
     def note_refusal(self, error: WaypostError) -> None:
         """Record that the client was rejected, and notify the observers of expired tokens."""
         if isinstance(error, IdentityExpired):
-            self._all.node.eviction_pause.logins.refused(error.name)
             for callback in self._all.on_expired_token:
                 callback(error.name)
         self.note("refused", f"{self.address}: {error.code}", by=ANYONE)

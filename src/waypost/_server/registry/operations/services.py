@@ -9,7 +9,7 @@ coroutines of ``NodeRegistry``.
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
@@ -38,17 +38,15 @@ from waypost._protocol.wire import (
     NodeStatus,
     Outcomes,
 )
-from waypost._server.catalog.instances import INCARNATION_MAX
+from waypost._server.catalog.leases import has_silent_session
 from waypost._server.catalog.permissions import may_request
 from waypost._server.catalog.rows import has_address_of
-from waypost._server.catalog.tables.services import key_of
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     Principal,
-    is_allowed,
     require,
     require_request,
 )
@@ -70,7 +68,6 @@ from waypost._server.registry.views.unfiltered import LocalView
 from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.registry.xds_clients import XdsClients
-from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import (
     Denied,
@@ -84,12 +81,11 @@ from waypost.model import (
     Attachment,
     Health,
     Instance,
-    InstanceKey,
     Revision,
     validate_instance,
     validate_why,
 )
-from waypost.model._limits import ITEMS_MAX, NUMBER_MAX
+from waypost.model._limits import NUMBER_MAX
 
 
 class Registered(msgspec.Struct, frozen=True, gc=False):
@@ -256,10 +252,11 @@ class NodeRegistry:
                 "be renewed. To renew an instance over HTTP, register it over HTTP."
             )
         held = self.node.owned(record.session)
-        if held is not None and not record.suspect:
+        is_suspect = has_silent_session(record)
+        if held is not None and not is_suspect:
             self.node.sessions.renewed(held, self.node.clock())
         else:
-            await self._renew_elsewhere(record.session, is_suspect=record.suspect)
+            await self._renew_elsewhere(record.session, is_suspect=is_suspect)
         return self.node.revision
 
     async def _renew_elsewhere(self, lease: str, *, is_suspect: bool) -> None:
@@ -293,25 +290,6 @@ class NodeRegistry:
         if len(commands) == 2:
             self.node.sessions.ended(lease)
         return done.revision
-
-    async def withdraw(self, keys: Iterable[InstanceKey]) -> None:
-        """Stop consumers from calling expired instances as a last resort.
-
-        Instances that are registered, or that the current principal may not deregister, are not
-        affected.
-        """
-        # No instance has this incarnation, so an id that was just registered again is not removed.
-        removals = (Deregister(*key, INCARNATION_MAX) for key in keys)
-        commands: list[Command] = [one async for one in cooperatively(removals) if is_allowed(one)]
-        for start in range(0, len(commands), ITEMS_MAX):
-            await self.write(commands[start : start + ITEMS_MAX])
-
-    async def withdraw_on_node(self, node: str, is_meant: Callable[[Instance], bool]) -> None:
-        """Withdraw the expired instances on a Consul node for which ``is_meant`` returns True."""
-        if self.node.expired_instances:
-            await pause()  # A transaction can search the table many times.
-            records = cooperatively(self.node.expired_instances.on_node(node))
-            await self.withdraw([key_of(one) async for one in records if is_meant(one.instance)])
 
     async def set_health(
         self, service: str, instance_id: str, health: Health, why: str = "", incarnation: int = 0

@@ -1,16 +1,13 @@
-"""Track the leases of this node's sessions, ping idle clients, and expire dead sessions.
+"""Track the leases of this node's sessions, and report each session as silent or dead.
 
-The node that holds a client's connection decides whether the client is alive. Pings and renewals
+The node that holds a client's connection detects whether the client is alive. Pings and renewals
 therefore bypass the log and only update a timestamp. A heap orders the sessions by deadline, and a
-session that was active in the meantime is rescheduled when it reaches the top. Only state changes
-are logged: ``Suspect`` when a connection breaks, and ``Expire`` when the grace period or lease
-ends. ``eviction_pause`` can postpone the end of a lease.
+session that was active in the meantime is rescheduled when it reaches the top.
 
-A broken connection does not prove that the provider has died, so the node tests the provider's
-port. If the port is closed, the session ends with its grace period. If it is open, the provider is
-merely silent, and has its whole lease to return. If the test has no result, the provider counts as
-silent only if others are silent too. A firewall that rejects packets imitates a closed port, but it
-resets connections, whereas a process that dies closes them.
+A session is silent when its connection breaks or its lease ends, and only a new attachment ends
+that. The node tests a silent provider's port, and a refusal means that the provider is dead. A
+firewall that rejects packets imitates a closed port, but a process that dies closes its connection.
+If the client did not close it, and the port has refused from the start, the provider stays silent.
 
 The log determines which node owns a session. After the log or an API changes a session, the next
 tick reconciles it with the catalog. A session has exactly one owner, and a connection is notified
@@ -23,12 +20,13 @@ of the stall, because the node could not receive renewals (Lifeguard, Dadgar et 
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Literal, NamedTuple, Protocol
+from typing import Final, Literal, Protocol
+
+import msgspec
 
 from waypost._protocol.commands import Command, Expire, Suspect
 from waypost._protocol.wire import PINGS_PER_LEASE
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
-from waypost._server.registry.sessions.eviction_pause import RECOVERY_NS, EvictionPause
 from waypost.model import Attachment, Record, SessionId
 
 API_RESPONSE_NS: Final = 1_000_000_000
@@ -37,15 +35,15 @@ API_RESPONSE_NS: Final = 1_000_000_000
 The API handler that attached or ended the session normally updates the session much sooner. The
 delayed update is only a fallback.
 """
-_RETRY_NS: Final = 1_000_000_000
-"""The delay before retrying a failed ``Suspect`` or ``Expire`` command.
+_RETEST_NS_MIN, _RETEST_NS_MAX = 1_000_000_000, 5_000_000_000
+"""The interval between the tests of a silent session, which grows with the silence.
 
-The delay gives the cluster time to elect a new leader.
+A dying process may close its port just after its connection, and a long silence must be cheap.
 """
-_KEPT_NS: Final = 5_000_000_000
-"""The longest interval between the checks of a session whose eviction is paused.
+RETURN_NS: Final = 10_000_000_000
+"""The time in which a provider returns after a firewall opens. It exceeds the clients' backoff.
 
-The interval is shorter than ``RECOVERY_NS``, and long enough to keep the checks cheap.
+If a port that has refused stays open for longer without its provider, another program has it.
 """
 _STALE_MAX: Final = 1_024
 """The number of extra stale entries that are allowed before the heap is rebuilt.
@@ -54,11 +52,10 @@ This allowance prevents frequent rebuilds of a small heap.
 """
 
 
-PortState = Literal["open", "closed", "filtered", "unknown"]
-"""Whether a provider's port accepts connections, refuses them, or could not be tested.
-
-A port is "filtered" if the refusal may come from a firewall.
-"""
+PortState = Literal["open", "closed", "unknown"]
+"""Whether a provider's port accepts connections, refuses them, or could not be reached."""
+Report = Callable[[SessionId, Attachment, int], Suspect | Expire | None]
+"""``catalog.leases.report_of_silence`` for the current catalog."""
 Find = Callable[[SessionId], Session | None]
 """A function that looks up a session in the catalog by id."""
 
@@ -85,7 +82,7 @@ class SessionConnection(Protocol):
         ...
 
     def session_expired(self) -> None:
-        """Notify the connection that its session's lease has expired."""
+        """Notify the connection that its session has been silent for its whole lease."""
         ...
 
     def superseded(self, record: Record, by: int) -> None:
@@ -97,10 +94,17 @@ class SessionConnection(Protocol):
         ...
 
 
-class _LostConnection(NamedTuple):
-    ttl_ns: int
-    was_reset: bool
-    on_death: Callable[[], None] | None
+class _Silent(msgspec.Struct):
+    """The state of a session that is silent."""
+
+    may_be_filtered: bool
+    """Whether a refusal may come from a firewall."""
+    grace_until_ns: int = 0
+    """The time before which the session does not end."""
+    on_death: Callable[[], None] | None = None
+    refused_ns: int | None = None
+    """The time of the latest refusal that may have come from a firewall."""
+    is_dead: bool = False
 
 
 class OwnedSession:
@@ -109,16 +113,12 @@ class OwnedSession:
     __slots__ = (
         "attachment",
         "connection",
-        "deadline_ns",
+        "due_ns",
         "grace_ns",
         "id",
-        "interval_ns",
-        "is_expiring",
         "last_contact_ns",
-        "lost",
         "origin",
-        "port",
-        "renewed_ns",
+        "silent",
         "ttl_ns",
     )
 
@@ -130,35 +130,24 @@ class OwnedSession:
         self.ttl_ns = ttl_ns
         self.grace_ns = grace_ns
         self.last_contact_ns = now_ns
-        self.renewed_ns = 0
-        """The time of the last renewal. Unlike ``last_contact_ns``, it is never extended."""
-        self.interval_ns = 0
-        """The longest time that the client has taken to renew the lease."""
+        self.due_ns = now_ns
+        """The time of the session's current heap entry."""
         self.connection: SessionConnection | None = None
-        self.deadline_ns = now_ns + ttl_ns
-        self.is_expiring = False
-        self.lost: _LostConnection | None = None
+        self.silent: _Silent | None = None
         self.origin = ""
         """The client's address, which determines the addresses that the node may test."""
-        self.port: PortState = "unknown"
-        """The latest conclusive result of a test of the provider's port."""
-
-    @property
-    def is_in_grace(self) -> bool:
-        """Whether the connection has broken, and the grace period has replaced the lease."""
-        return self.lost is not None and self.ttl_ns == 0
 
 
 class OwnedSessions:
     """The sessions that this node owns.
 
-    Invariants: Every session that is not expiring has a heap entry at or before its deadline. Every
+    Invariants: Every session has a heap entry at or before its deadline. Every
     session that differs from the catalog is queued for reconciliation.
     """
 
-    def __init__(self, me: str, propose: Callable[[Command], None], pause: EvictionPause) -> None:
+    def __init__(self, me: str, propose: Callable[[Command], None], report: Report) -> None:
         self._me = me
-        self._pause = pause
+        self._report = report
         self._propose = propose
         self._held: dict[str, OwnedSession] = {}
         self._unchecked: list[SessionId] = []
@@ -209,13 +198,7 @@ class OwnedSessions:
 
     def renewed(self, held: OwnedSession, now_ns: int) -> None:
         """Record an explicit renewal of a session's lease."""
-        held.interval_ns = max(held.interval_ns, now_ns - held.last_contact_ns)
-        held.last_contact_ns = held.renewed_ns = now_ns
-        self._heard(held)
-
-    def _heard(self, held: OwnedSession) -> None:
-        held.port = "unknown"
-        self._pause.heard(held.id)
+        held.last_contact_ns = now_ns
 
     def ended(self, session: str) -> None:
         """Stop tracking a session that has ended or moved to another node."""
@@ -291,58 +274,46 @@ class OwnedSessions:
         now_ns: int,
         on_death: Callable[[], None] | None = None,
     ) -> None:
-        """Handle a broken connection by marking its session as suspect for the grace period.
+        """Report the session of a broken connection as silent, or as dead without a grace period.
 
         ``on_death`` is called as soon as the provider's port is known to be closed.
         """
         held = self._held.get(session)
         if held is None or held.connection is not connection:
             return  # Ignore the disconnect, because this connection no longer owns the session.
-        held.connection = None
-        held.lost = _LostConnection(held.ttl_ns, connection.was_reset, on_death)
-        held.last_contact_ns = now_ns
-        held.port = "closed" if self.test_port is None else "unknown"
-        grace_ns = held.grace_ns
-        if self._pause.keeps(session):
-            # When the network recovers, the connection that the client has abandoned is reset
-            # before the client's next attempt to reconnect.
-            grace_ns = max(grace_ns, RECOVERY_NS)
-        held.deadline_ns = now_ns + min(grace_ns, held.ttl_ns)
-        held.ttl_ns = 0
-        if grace_ns == 0:
-            self._expire(held, "connection lost")
-            return
-        self._propose(Suspect(held.id, held.attachment))
-        self._request_test(held)
-        self._push(held, _mid_grace_ns(held))
+        held.connection, held.last_contact_ns = None, now_ns
+        until_ns = now_ns + min(held.grace_ns, held.ttl_ns)
+        is_dead = self.test_port is None or held.grace_ns == 0
+        held.silent = _Silent(connection.was_reset, until_ns, on_death, is_dead=is_dead)
+        self._check(held, now_ns)
 
-    def port_tested(self, held: OwnedSession, state: PortState) -> None:
+    def silenced(self, session: Session) -> None:
+        """Make a client attach again, because the leader has reported its session as silent."""
+        held = self._held.get(session.id)
+        if held is not None and held.attachment == session.attachment and held.silent is None:
+            _fall_silent(held)
+
+    def port_tested(self, held: OwnedSession, state: PortState, now_ns: int) -> None:
         """Record the state of a provider's port, and end the session if the provider has died."""
-        if self._held.get(held.id) is not held or held.is_expiring or state == "unknown":
+        silent = held.silent
+        if self._held.get(held.id) is not held or silent is None or silent.is_dead:
             return
-        was_closed_by_client = held.lost is not None and not held.lost.was_reset
-        if state == "closed" and not was_closed_by_client and held.port in ("unknown", "filtered"):
-            state = "filtered"
-        held.port = state
-        if state != "closed":
-            return
-        if held.lost is not None and held.lost.on_death is not None:
-            held.lost.on_death()
-        if not held.is_in_grace and self._pause.noticed_ns(held.id) is not None:
-            self._expire(held, "lease expired: the provider's port is closed")
+        if state == "closed" and silent.may_be_filtered:
+            silent.refused_ns = now_ns
+        elif silent.refused_ns is None:
+            silent.may_be_filtered, silent.is_dead = False, state == "closed"
+        else:
+            silent.is_dead = state == "open" and now_ns - silent.refused_ns > RETURN_NS
+        if silent.is_dead:
+            self._push(held, max(now_ns, silent.grace_until_ns))
+            if silent.on_death is not None:
+                silent.on_death()
 
     def dismissed(self, connection: SessionConnection, session: str) -> None:
         """Let a session's lease run on after this node has closed its connection."""
         held = self._held.get(session)
         if held is not None and held.connection is connection:
             held.last_contact_ns, held.connection = _last_contact(held), None
-
-    def check_again(self, session: str, now_ns: int) -> None:
-        """Schedule another lease check after a ``Suspect`` or ``Expire`` command has failed."""
-        held = self._held.get(session)
-        if held is not None:
-            held.is_expiring = False
-            self._push(held, now_ns + _RETRY_NS)
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease by the time for which the event loop was blocked.
@@ -351,91 +322,53 @@ class OwnedSessions:
         """
         for held in self._held.values():
             held.last_contact_ns = min(now_ns, _last_contact(held) + for_ns)
-            held.deadline_ns += for_ns
+            if held.silent is not None:
+                held.silent.grace_until_ns += for_ns
 
-    def renew_all(self, find: Find, now_ns: int) -> None:
+    def renew_all(self, now_ns: int) -> None:
         """Restart all leases after a period in which clients could not renew them."""
         for held in self._held.values():
             held.last_contact_ns = now_ns
-            session = find(held.id)
-            if session is not None:
-                held.ttl_ns = session.ttl_ms * 1_000_000
+            if held.silent is not None:
+                held.silent.grace_until_ns = now_ns + held.ttl_ns
+                self._push(held, held.silent.grace_until_ns)
 
     def tick(self, now_ns: int) -> None:
-        """Ping idle clients, and expire the sessions whose lease or grace period has ended."""
-        lapsed: list[OwnedSession] = []
+        """Ping idle clients, and report the sessions that are silent or dead."""
         while self._heap and self._heap[0][0] <= now_ns:
-            _, _, session, attachment = heapq.heappop(self._heap)
+            due_ns, _, session, attachment = heapq.heappop(self._heap)
             held = self._held.get(session)
-            if held is None or held.attachment != attachment or held.is_expiring:
-                continue
-            if held.is_in_grace:
-                self._check_grace(held, now_ns)
-            elif not self._check_lease(held, now_ns):
-                lapsed.append(held)
-        # Decide only now, because each decision depends on which other sessions are silent.
-        for held in dict.fromkeys(lapsed):
-            if self._pause.keeps(held.id, interval_ns=held.interval_ns):
-                if held.connection is not None:
-                    held.connection.ping()
-                self._request_test(held)
-                self._push(held, now_ns + min(held.ttl_ns // PINGS_PER_LEASE, _KEPT_NS))
-            else:
-                silent_s = (now_ns - held.last_contact_ns) / 1e9
-                self._expire(held, f"lease expired: no heartbeat for {silent_s:.1f} s")
+            if held is not None and (held.attachment, held.due_ns) == (attachment, due_ns):
+                self._check(held, now_ns)
 
-    def _check_grace(self, held: OwnedSession, now_ns: int) -> None:
-        """Report a session without a connection, and expire it or resume its lease when due."""
-        assert held.lost is not None
-        if now_ns < _mid_grace_ns(held):
-            self._push(held, _mid_grace_ns(held))
-            return
-        if held.port != "closed":
-            silent_ms = (now_ns - held.last_contact_ns) // 1_000_000
-            self._pause.overdue(held.id, silent_ms, held.lost.ttl_ns // 1_000_000)
-        if now_ns < held.deadline_ns:
-            if held.port == "open":  # A dying process may close its port after its connection.
-                self._request_test(held)
-            self._push(held, held.deadline_ns)
-        elif held.port in ("open", "filtered") or (
-            held.port == "unknown" and self._pause.may_be_alive(held.id)
-        ):
-            held.ttl_ns = held.lost.ttl_ns
-            self._push(held, now_ns)
-        else:
-            self._expire(held, "connection lost")
-
-    def _request_test(self, held: OwnedSession) -> None:
-        if self.test_port is not None:
-            self.test_port(held)
-
-    def _check_lease(self, held: OwnedSession, now_ns: int) -> bool:
-        """Ping and report a silent session, and return False if its lease has ended."""
+    def _check(self, held: OwnedSession, now_ns: int) -> None:
+        """Check one session. A report that was not committed is repeated at the next check."""
         held.last_contact_ns = _last_contact(held)
-        silent_ns = now_ns - held.last_contact_ns
-        step = held.ttl_ns // PINGS_PER_LEASE
-        noticed_ns = self._pause.noticed_ns(held.id)
-        if silent_ns >= (PINGS_PER_LEASE - 1) * step:
-            self._pause.overdue(held.id, silent_ns // 1_000_000, held.ttl_ns // 1_000_000)
-        elif noticed_ns is not None and _last_heard(held) >= noticed_ns:
-            self._heard(held)
-        if silent_ns >= held.ttl_ns:
-            return False
-        if held.connection is not None and silent_ns >= step:
-            held.connection.ping()
-        until_ns = _trusted_ns(held)
-        if silent_ns >= until_ns:
-            self._propose(Suspect(held.id, held.attachment))
-            until_ns = held.ttl_ns
-        self._push(held, held.last_contact_ns + min((silent_ns // step + 1) * step, until_ns))
-        return True
-
-    def _expire(self, held: OwnedSession, why: str) -> None:
-        held.is_expiring = True
-        self._propose(Expire(held.id, held.attachment, why))
+        idle_ns, step = now_ns - held.last_contact_ns, held.ttl_ns // PINGS_PER_LEASE
+        if held.silent is None and idle_ns < (limit_ns := _trusted_ns(held)):
+            if held.connection is not None and idle_ns >= step:
+                held.connection.ping()
+            self._push(held, held.last_contact_ns + min((idle_ns // step + 1) * step, limit_ns))
+            return
+        silent = held.silent or _fall_silent(held)
+        due_ns = now_ns + min(max(idle_ns // 8, _RETEST_NS_MIN), _RETEST_NS_MAX)
+        is_in_grace = now_ns < silent.grace_until_ns
+        self._push(held, min(due_ns, silent.grace_until_ns) if is_in_grace else due_ns)
+        if silent.is_dead and not is_in_grace:
+            why = (
+                "lease expired: its port is closed" if idle_ns > held.ttl_ns else "connection lost"
+            )
+            self._propose(Expire(held.id, held.attachment, why))
+            return
+        command = self._report(held.id, held.attachment, idle_ns // 1_000_000)
+        if command is not None and not (is_in_grace and isinstance(command, Expire)):
+            self._propose(command)
+        if self.test_port is not None and not silent.is_dead:
+            self.test_port(held)
 
     def _push(self, held: OwnedSession, at: int) -> None:
         self._pushes += 1
+        held.due_ns = at
         heapq.heappush(self._heap, (at, self._pushes, held.id, held.attachment))
         if len(self._heap) > 4 * len(self._held) + _STALE_MAX:
             self._forget_stale()
@@ -455,20 +388,22 @@ class OwnedSessions:
         heapq.heapify(self._heap)
 
 
+def _fall_silent(held: OwnedSession) -> _Silent:
+    """Mark a session as silent, and close its connection.
+
+    The table may evict some of its instances, which a client notices only when it attaches again.
+    """
+    connection, held.connection = held.connection, None
+    silent = held.silent = _Silent(may_be_filtered=connection is not None)
+    if connection is not None:
+        connection.session_expired()
+    return silent
+
+
 def _trusted_ns(held: OwnedSession) -> int:
-    """Return how long a session may be idle before it becomes suspect or expires."""
+    """Return how long a session may be idle before it becomes silent."""
     is_suspected_first = 0 < held.grace_ns < held.ttl_ns and held.id.startswith(LEASE_PREFIX)
     return held.grace_ns if is_suspected_first else held.ttl_ns
-
-
-def _mid_grace_ns(held: OwnedSession) -> int:
-    """Return when to report a lost connection, so that all nodes know of it before they decide."""
-    return (held.last_contact_ns + held.deadline_ns) // 2
-
-
-def _last_heard(held: OwnedSession) -> int:
-    """Return the time at which the client last sent something, ignoring all lease extensions."""
-    return held.renewed_ns if held.connection is None else held.connection.last_contact_ns
 
 
 def _last_contact(held: OwnedSession) -> int:

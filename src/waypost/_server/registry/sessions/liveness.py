@@ -1,8 +1,7 @@
-"""Decide when sessions expire.
+"""Connect the detectors of silent sessions and the sweeper to a node's log.
 
-Each node tracks the sessions attached to it (see ``leases``). The leader also expires the sessions
-of unreachable nodes (see ``lost_nodes``). Both wait while many providers are silent together (see
-``eviction_pause``).
+Each node tracks the sessions attached to it (see ``leases``). The leader also reports the sessions
+of unreachable nodes (see ``lost_nodes``), and evicts silent instances (see ``sweeper``).
 
 A node without a quorum expires no leases. It redirects its clients, because other nodes may still
 have a quorum. When the node regains a quorum, every session gets a full lease, since its client may
@@ -11,7 +10,7 @@ have been unable to renew anywhere. For the same reason, workloads get time to r
 
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._protocol.commands import (
     Command,
@@ -24,24 +23,24 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.trust_rules import RENEWAL_GRACE_MS, rule_name_of
+from waypost._server.catalog.eviction import HOLD_MS
+from waypost._server.catalog.leases import report_of_silence
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.sessions import Session
-from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
+from waypost._server.registry.sessions.sweeper import Sweeper
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
-from waypost.model import is_lane
+from waypost.model import Attachment, SessionId, is_lane
 
 log = logging.getLogger("waypost.server")
 
 SWEEP_NS: Final = 1_000_000_000
-"""The minimum interval between log entries that evict instances or expire tokens.
+"""The minimum interval between log entries that purge revoked identities or expire tokens.
 
 Without this limit, the leader could propose such an entry on every tick.
 """
-REPORTS_PER_WRITE: Final = 256
-"""The maximum number of silence reports per write, which keeps log entries small."""
 MOVE_NS: Final = 2_000_000_000
 """How often a node without a quorum redirects its clients to other nodes.
 
@@ -67,6 +66,7 @@ class Liveness:
         is_cut_off: Callable[[], bool],
         last_contact_ns: Callable[[str], int],
         move_clients: Callable[[], None],
+        hold_ms: int = HOLD_MS,
     ) -> None:
         """Create the object.
 
@@ -77,16 +77,17 @@ class Liveness:
             is_cut_off: Returns whether the node has lost contact with a quorum.
             last_contact_ns: Returns the time of the last message from a named node, or 0.
             move_clients: Redirects the node's clients to other nodes.
+            hold_ms: The longest time for which a silent instance is kept.
         """
         self._name, self._writes, self._clock = name, writes, clock
         self._is_cut_off, self._move_all = is_cut_off, move_clients
         self._is_stopping = False
-        self.pause = EvictionPause(lambda: writes.catalog, clock)
-        self.sessions = OwnedSessions(name, self._propose, self.pause)
+        self._sweeper, self._serving_since_ns = Sweeper(self._propose, hold_ms), clock()
+        self.sessions = OwnedSessions(name, self._propose, self.report)
         self.expired = 0
-        """The number of sessions that this node has expired, without those in lanes."""
+        """The number of instances that this node has evicted, without those in lanes."""
         owners = NodeSessions(self._owner_names, self._sessions_of, self._count_of, last_contact_ns)
-        self._lost_nodes = LostNodes(name, owners, self._propose, self.pause)
+        self._lost_nodes = LostNodes(name, owners, self._propose, self.report)
         self._was_cut_off = False
         self._moved_ns = clock() + STARTING_NS
         """The time of the last client redirect during the current loss of quorum."""
@@ -109,13 +110,27 @@ class Liveness:
     def reconcile(self, now_ns: int) -> None:
         """Update the tracked sessions to match this node's sessions in the catalog."""
         own = self._sessions_of(self._name)
-        self.pause.restored(own)
+        self._sweeper.stop()
         self.sessions.reconcile(self._writes.catalog.sessions.find, own, now_ns)
+        services = self._writes.catalog.services
+        records = map(services.record, services.silent)
+        self._silenced([r.session for r in records if r.silence and r.silence.source == "session"])
+
+    def report(
+        self, session: SessionId, attachment: Attachment, silent_ms: int
+    ) -> Suspect | Expire | None:
+        """Return the command that reports a silent session, unless the catalog already knows."""
+        return report_of_silence(self._writes.catalog, session, attachment, silent_ms)
+
+    def _silenced(self, sessions: list[SessionId]) -> None:
+        for session in filter(None, map(self._writes.catalog.sessions.find, sessions)):
+            self.sessions.silenced(session)
 
     def applied(self, applied: Applied) -> None:
         """Update the tracked sessions after a log entry has been applied."""
         self.sessions.changed(applied.reattached)
-        self.pause.applied(applied)
+        if applied.silenced:
+            self._silenced(applied.silenced)
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
@@ -134,7 +149,6 @@ class Liveness:
         """Check the leases and, on the leader, propose any due evictions and token expirations."""
         catalog, writes = self._writes.catalog, self._writes
         self.sessions.reconcile_changed(catalog.sessions.find, now_ns)
-        self.pause.tick(now_ns)
         if self._is_cut_off():
             self._was_cut_off = True
             self._renewals_until_ns = now_ns + RENEWAL_GRACE_MS * 1_000_000
@@ -147,22 +161,23 @@ class Liveness:
             if writes.leader_nid:
                 self._lost_nodes.tick(now_ns)
             is_due = now_ns - self._swept_ns >= SWEEP_NS
-            if is_due and catalog.services.orphan_count:
-                self._swept_ns = now_ns
-                self._propose(Sweep())
             if is_due and catalog.identities.revoked:  # The request that began it may have failed.
                 self._swept_ns = now_ns
                 self._propose(PurgeRevoked())
             self._expire_credentials(now_ns)
-        reports: list[Command] = [*self.pause.take_reports(), *self.pause.logins.take_reports()]
-        for start in range(0, len(reports), REPORTS_PER_WRITE):
-            self._offer(reports[start : start + REPORTS_PER_WRITE])
+        if writes.leads and catalog.services.silent:
+            serving_ms = (now_ns - self._serving_since_ns) // 1_000_000
+            self._sweeper.tick(catalog, writes.cluster_ms(now_ns), serving_ms)
+        else:
+            self._sweeper.stop()
 
     def end_outage(self, now_ns: int) -> None:
         """Restart all leases if the node has regained its quorum since the last call."""
         if self._was_cut_off and not self._is_cut_off():
             self._was_cut_off = False
-            self.sessions.renew_all(self._writes.catalog.sessions.find, now_ns)
+            self._serving_since_ns = now_ns
+            self._sweeper.stop()
+            self.sessions.renew_all(now_ns)
             self._lost_nodes.begin(now_ns)
 
     def _expire_credentials(self, now_ns: int) -> None:
@@ -201,51 +216,41 @@ class Liveness:
         return list(self._writes.catalog.sessions.of_node(name))
 
     def _propose(self, command: Command) -> None:
-        if self._is_cut_off() and isinstance(command, Expire | Suspect):
-            # Don't suspect or expire a session while this node has no quorum. The client may have
-            # disconnected only because this node redirected it. Check the session again later.
-            self.sessions.check_again(command.session, self._clock())
-            return
-        self._offer([command])
+        # Without a quorum, a client may have disconnected only because this node redirected it.
+        if not self._is_cut_off():
+            listener = _Proposal(self, command, self._count_in_lanes(command))
+            self._writes.offer(encode_part([command]), listener, 0)
 
-    def _offer(self, commands: list[Command]) -> None:
-        listener = _ProposedExpiry(self, commands[0], is_in_lane=self._is_in_lane(commands[0]))
-        self._writes.offer(encode_part(commands), listener, 0)
-
-    def _is_in_lane(self, command: Command) -> bool:
+    def _count_in_lanes(self, command: Command) -> int:
         catalog = self._writes.catalog
-        if not (isinstance(command, Expire) and catalog.services.lanes):
-            return False
-        session = catalog.sessions.find(command.session)
-        names = {each.instance.service for each in catalog.held(session)} if session else set[str]()
-        return bool(names) and all(map(is_lane, names))
+        if isinstance(command, Sweep):
+            return sum(is_lane(each[0]) for each in command.evictions)
+        if isinstance(command, Expire) and (session := catalog.sessions.find(command.session)):
+            return sum(is_lane(each.instance.service) for each in catalog.held(session))
+        return 0
 
-    def committed(self, command: Command, *, is_in_lane: bool) -> None:
+    def committed(self, command: Command, outcome: Outcome, in_lanes: int) -> None:
         """Handle the successful commit of a command that this node proposed."""
         if isinstance(command, Expire):
             self.sessions.expired(command.session, command.attachment)
-            self.expired += not is_in_lane
+        if isinstance(command, Expire | Sweep) and isinstance(outcome, int):
+            self.expired += max(0, outcome - in_lanes)
 
     def failed(self, command: Command, error: WaypostError) -> None:
         """Handle a proposed command that was rejected or whose outcome is unknown."""
-        if isinstance(command, Expire | Suspect):
-            self.sessions.check_again(command.session, self._clock())
         if not self._is_stopping:
             log.warning("The %s command was not committed: %s", type(command).__name__, error)
 
 
-class _ProposedExpiry:
+class _Proposal(NamedTuple):
     """Receives the outcome of a command that the node itself proposed."""
 
-    __slots__ = ("_command", "_is_in_lane", "_liveness")
-
-    def __init__(self, liveness: Liveness, command: Command, *, is_in_lane: bool) -> None:
-        self._liveness = liveness
-        self._is_in_lane = is_in_lane
-        self._command = command
+    liveness: Liveness
+    command: Command
+    in_lanes: int
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        self._liveness.committed(self._command, is_in_lane=self._is_in_lane)
+        self.liveness.committed(self.command, outcomes[0], self.in_lanes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        self._liveness.failed(self._command, error)
+        self.liveness.failed(self.command, error)

@@ -1,10 +1,9 @@
-"""Expire the sessions of unreachable nodes. This code runs on the leader.
+"""Report the sessions of unreachable nodes as silent. This code runs on the leader.
 
 Only the node that holds a session's connection can detect whether the client is alive. If the
-leader loses contact with that node, the leader expires the node's sessions. Each session first gets
-a full lease, counted from the last contact with the node or from the leader's election, whichever
-is later. A live client reconnects to another node in that time, and the leader's ``Expire`` command
-then has no effect. The sessions count as silent, so ``eviction_pause`` can postpone their end.
+leader loses contact with that node, each session first gets a full lease, counted from the last
+contact with the node or from the leader's election, whichever is later. A live client reconnects to
+another node in that time.
 
 Time during which the leader was stalled is not counted. Neither is the time during which many of
 the node's clients are arriving at other nodes, because the rest are probably waiting for their TLS
@@ -17,7 +16,7 @@ from typing import Final
 
 from waypost._protocol.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
-from waypost._server.registry.sessions.eviction_pause import EvictionPause
+from waypost._server.registry.sessions.leases import Report
 
 LOOK_NS: Final = 250_000_000
 """How often the leader checks for unreachable nodes. The interval is half of the shortest lease."""
@@ -75,10 +74,7 @@ class _Lost:
     __slots__ = ("due", "listed_ns")
 
     def __init__(self, sessions: Iterable[Session], now_ns: int) -> None:
-        self.due = [
-            (each.ttl_ms * 2 // 3, each.ttl_ms, each.id, each.attachment) for each in sessions
-        ]
-        """A heap in which each session is first due to be reported, and then due to expire."""
+        self.due = [(each.ttl_ms, each.id, each.attachment) for each in sessions]
         heapq.heapify(self.due)
         self.listed_ns = now_ns
 
@@ -106,17 +102,17 @@ class _Migration:
 
 
 class LostNodes:
-    """Expires the sessions of unreachable nodes while this node is the leader."""
+    """Reports the sessions of unreachable nodes while this node is the leader."""
 
     def __init__(
         self,
         me: str,
         owners: NodeSessions,
         propose: Callable[[Command], None],
-        pause: EvictionPause,
+        report: Report,
     ) -> None:
         self._me = me
-        self._pause = pause
+        self._report = report
         self._owners = owners
         self._propose = propose
         self._since_ns = 0
@@ -144,7 +140,7 @@ class LostNodes:
         return max(last_contact_ns, self._since_ns, self._extended_ns.get(name, 0))
 
     def tick(self, now_ns: int) -> None:
-        """Expire each session whose node has been unreachable for a full lease duration."""
+        """Report each session whose node has been unreachable for a full lease duration."""
         if now_ns - self._looked_ns < LOOK_NS:
             return
         self._looked_ns = now_ns
@@ -172,11 +168,7 @@ class LostNodes:
         for _ in range(STEPS_AT_ONCE_MAX):
             if not lost.has_due(silent_ms):
                 return
-            due_ms, ttl_ms, session, attachment = heapq.heappop(lost.due)
-            if due_ms < ttl_ms:
-                self._pause.overdue(session, silent_ms, ttl_ms)
-                heapq.heappush(lost.due, (ttl_ms, ttl_ms, session, attachment))
-            elif not self._pause.keeps(session):
-                why = f"lease expired: node {name} was unreachable for {silent_ms / 1000:.1f} s"
-                self._propose(Expire(session, attachment, why))
-                self._migrations[name].expected -= 1
+            _, session, attachment = heapq.heappop(lost.due)
+            if (command := self._report(session, attachment, silent_ms)) is not None:
+                self._propose(command)
+                self._migrations[name].expected -= isinstance(command, Expire)

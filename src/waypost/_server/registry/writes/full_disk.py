@@ -44,8 +44,6 @@ _ESSENTIAL: Final = (
     commands.ReapCheck,
     commands.RemoveMachine,
     commands.ReportCheck,
-    commands.ReportRefusal,
-    commands.ReportSilence,
     commands.RevokeIdentity,
     commands.SetHealth,
     commands.Suspect,

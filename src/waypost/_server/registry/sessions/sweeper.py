@@ -1,0 +1,143 @@
+"""Apply the table in ``catalog.eviction`` to all silent instances. This code runs on the leader.
+
+A pass reads the services that have a silent instance, over several ticks if necessary. It finds
+reused addresses in the history, so a registration has no extra cost.
+"""
+
+from collections.abc import Callable, Generator, Iterator
+from typing import Final
+
+from waypost._protocol.commands import Sweep
+from waypost._protocol.trust_rules import rule_name_of
+from waypost._server.catalog.eviction import Case, Census, decide
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.services import key_of
+from waypost.model import NO_PORT, InstanceId, InstanceKey, Record, Revision, ServiceName
+
+_INTERVAL_MS: Final = 200
+"""The time between two passes. It bounds the calls that reach the new owner of an address."""
+_RETRY_MS: Final = 1_000
+"""The time after a pass with evictions, in which they are usually committed."""
+_BYTES_PER_TICK: Final = 64 << 10
+"""The size of the records that one tick reads, which takes a few milliseconds."""
+_EVICTIONS_PER_WRITE: Final = 256
+"""The limit keeps log entries small."""
+
+_Claims = dict[tuple[str, int], tuple[int, InstanceKey, str]]
+"""The time, the instance and the session of the latest registration of some addresses."""
+
+
+class Sweeper:
+    """Proposes the evictions that the table decides."""
+
+    def __init__(self, propose: Callable[[Sweep], None], hold_ms: int) -> None:
+        self._propose, self._hold_ms = propose, hold_ms
+        self._pass: Iterator[int] | None = None
+        """The running pass, which yields the size of each record that it reads."""
+        self._due_ms = 0
+        self._claims: _Claims = {}
+        self._searched: Revision = 0
+        """The revision up to which ``_claims`` covers the history."""
+
+    def stop(self) -> None:
+        """Forget the running pass, because this node does not lead, or its catalog was replaced."""
+        self._pass, self._due_ms, self._claims = None, 0, {}
+
+    def tick(self, catalog: Catalog, now_ms: int, serving_ms: int) -> None:
+        """Do some of the work. ``serving_ms`` is the time for which the node has had a quorum."""
+        if self._pass is None:
+            if now_ms < self._due_ms:
+                return
+            self._pass, self._due_ms = self._run(catalog, now_ms, serving_ms), now_ms + _INTERVAL_MS
+        size = 0
+        for each in self._pass:
+            if (size := size + each) >= _BYTES_PER_TICK:
+                return
+        self._pass = None
+
+    def _run(self, catalog: Catalog, now_ms: int, serving_ms: int) -> Iterator[int]:
+        keys = list(catalog.services.silent)
+        yield from self._search_history(catalog, keys)
+        services: dict[ServiceName, Census] = {}
+        evictions: list[tuple[ServiceName, InstanceId, Revision, str]] = []
+        for key in keys:
+            if key[0] not in services:
+                census = services[key[0]] = Census(catalog.routing(key[0]))
+                for row in catalog.rows(key[0]):
+                    census.add(unpack(row))
+                    yield len(row)
+            record = yield from _read(catalog, key)
+            if record is None or (silence := record.silence) is None:
+                continue
+            # A restored instance without a session waits for the results of its checks.
+            if not record.session and catalog.checks.silence_of(key) is None:
+                continue
+            silent_ms = now_ms - silence.heard_ms
+            case = Case(
+                record,
+                silence,
+                services[key[0]],
+                min(silent_ms, serving_ms),
+                self._hold_ms,
+                self._has_lost_address(record, silence.heard_ms),
+                _is_revoked(catalog, key),
+            )
+            if (result := decide(case)).evicts:
+                silent_s = max(0, silent_ms) / 1000
+                why = f"lease expired: silent for {silent_s:.1f} s. {result.condition}."
+                evictions.append((*key, record.revision, why))
+        for start in range(0, len(evictions), _EVICTIONS_PER_WRITE):
+            self._propose(Sweep(tuple(evictions[start : start + _EVICTIONS_PER_WRITE])))
+            self._due_ms = now_ms + _RETRY_MS
+            yield _BYTES_PER_TICK
+
+    def _has_lost_address(self, record: Record, heard_ms: int) -> bool:
+        claim = self._claims.get((record.instance.host, record.instance.port))
+        if claim is None or record.instance.port == NO_PORT:
+            return False
+        at_ms, key, session = claim
+        is_own = key == key_of(record) or (session != "" and session == record.session)
+        return at_ms > max(heard_ms, 0) and not is_own
+
+    def _search_history(self, catalog: Catalog, keys: list[InstanceKey]) -> Iterator[int]:
+        """Update ``_claims`` for the addresses of some silent instances."""
+        claims: _Claims = {}
+        new_since_ms: list[int] = []
+        for key in keys:
+            record = yield from _read(catalog, key)
+            if record is not None and record.silence is not None:
+                address = record.instance.host, record.instance.port
+                claims[address] = self._claims.get(address, (0, key, ""))
+                if address not in self._claims:
+                    new_since_ms.append(record.silence.heard_ms)
+        history, after = catalog.history, self._searched
+        if new_since_ms:
+            before = history.revision_before(min(new_since_ms))
+            after = min(after, before) if self._claims else before
+        self._claims, self._searched = claims, history.revision
+        for entry in history.entries(after) if claims else ():
+            for _, kind, _, row in entry.changes:
+                instance = (other := unpack(row)).instance
+                # An id that moves to another address gets an incarnation of at least this revision.
+                is_new = kind == "up" or (
+                    kind == "changed" and instance.incarnation >= entry.revision
+                )
+                if is_new and not other.suspect and (instance.host, instance.port) in claims:
+                    claims[instance.host, instance.port] = entry.at_ms, key_of(other), other.session
+                yield len(row)
+
+
+def _read(catalog: Catalog, key: InstanceKey) -> Generator[int, None, Record | None]:
+    service = catalog.services.by_name.get(key[0])
+    if service is None or (row := service.rows.get(key[1])) is None:
+        return None
+    yield len(row)
+    return unpack(row)
+
+
+def _is_revoked(catalog: Catalog, key: InstanceKey) -> bool:
+    """Return True if a workload has lost its tokens for another reason than their expiry."""
+    owner = catalog.owners.owner_of(key)
+    identity = catalog.identities.by_name.get(owner)
+    return bool(identity and rule_name_of(owner) and not (identity.credentials or identity.expired))
