@@ -1,101 +1,102 @@
-"""The token bucket that limits the evictions of a service."""
+"""Tests for each row of the table that decides about silent instances."""
 
-from fractions import Fraction
+from pathlib import Path
+from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from waypost._server.catalog.eviction import WINDOW_MS, Bucket, take_budget
+from tests.support.routing import canary_rule, rejecting_rule
+from waypost._protocol.routing import RoutingRule
+from waypost._server.catalog.eviction import HOLD_MS, TABLE, Case, Census, decide
+from waypost.model import Instance, Record, Silence
+
+
+def evicts(
+    silent_ms: int = 60_000,
+    *,
+    heard: str = "",
+    silent: str = "",
+    rule: RoutingRule | None = None,
+    source: Any = "session",
+    health: Any = "passing",
+    service: str = "web",
+    **facts: Any,
+) -> bool:
+    """Decide about an instance of version "a" with a lease of 10 s.
+
+    Each letter of ``heard`` and ``silent`` is the version of another instance.
+    """
+    silence, census = Silence(source, 0, 10_000), Census(rule)
+    record = Record(Instance(service, "i", "h", 80, version="a"), health, 0, "", True, "s", 1)
+    census.add(record)
+    for versions, is_silent in ((heard, False), (silent, True)):
+        for version in versions:
+            instance = Instance(service, "other", "h", 81, version=version)
+            census.add(Record(instance, "passing", 0, "", is_silent, "s", 1))
+    return decide(Case(record, silence, census, silent_ms, **facts)).evicts
+
+
+def test_reused_address_evicts_at_once() -> None:
+    assert evicts(0, has_lost_address=True)
+
+
+def test_revoked_login_evicts_at_once() -> None:
+    assert evicts(0, is_revoked=True)
+
+
+def test_single_ttl_check_evicts_on_time() -> None:
+    assert evicts(10_000, source="ttl")
+    assert not evicts(source="ttl", silent="a")
+    assert not evicts(source="check")
+
+
+def test_lost_connection_has_its_lease() -> None:
+    assert not evicts(9_999, health="draining")
 
 
 @pytest.mark.parametrize(
-    ("instances", "granted"), [(1, 1), (5, 5), (6, 5), (16, 5), (17, 6), (20, 6), (1000, 300)]
+    "fields",
+    [{"health": each} for each in ("starting", "draining", "critical")] + [{"service": "web~fix"}],
 )
-def test_full_bucket_allows_30_percent_or_at_least_five(instances: int, granted: int) -> None:
-    assert take_budget(None, instances, instances, 0)[0] == granted
+def test_instance_without_ordinary_calls_has_one_lease(fields: dict[str, Any]) -> None:
+    assert evicts(10_000, **fields)
 
 
-def test_request_for_zero_leaves_the_bucket_unchanged() -> None:
-    assert take_budget(None, 10, 0, 7) == (0, None)
-    bucket = Bucket(5, 12, 0)
-    assert take_budget(bucket, 10, 0, 7) == (0, bucket)
+def test_others_get_a_second_lease_to_fall_silent() -> None:
+    assert not evicts(19_999, heard="aaa")
+    assert evicts(20_000, heard="aaa")
 
 
-def test_empty_bucket_refills_continuously() -> None:
-    granted, bucket = take_budget(None, 1_000, 1_000, 0)
-    assert granted == 300
-
-    assert take_budget(bucket, 700, 700, 99)[0] == 0
-    assert take_budget(bucket, 700, 700, 100)[0] == 1
-    assert take_budget(bucket, 700, 700, 15_000)[0] == 150
+def test_half_of_a_version_can_replace_the_rest() -> None:
+    assert evicts(heard="aa", silent="a")
+    assert not evicts(heard="a", silent="a")
+    assert evicts(heard="b")
+    assert not evicts(heard="b", rule=RoutingRule({"a": 50, "b": 50}))
 
 
-def test_full_bucket_adapts_to_the_service_size() -> None:
-    _, bucket = take_budget(None, 1_000, 300, 0)
-
-    assert take_budget(bucket, 100, 100, WINDOW_MS - 1)[0] == 100
-    assert take_budget(bucket, 100, 100, WINDOW_MS)[0] == 30
-
-
-def test_shrinking_service_keeps_its_rate() -> None:
-    now_ms, left = 0, 1_000
-    granted, bucket = take_budget(None, left, left, now_ms)
-    left -= granted
-    while left:
-        now_ms += 1_000
-        granted, bucket = take_budget(bucket, left, left, now_ms)
-        assert granted == 10
-        left -= granted
-    assert now_ms == 70_000
+def test_calls_move_only_to_a_larger_share() -> None:
+    for make in (canary_rule, rejecting_rule, lambda v: RoutingRule({"a": 95, "b": 95, v: 5})):
+        assert evicts(heard="b", rule=make("a"))
+        assert not evicts(silent="b", rule=make("a"))
+        assert not evicts(heard="bbb", rule=make("b"))
 
 
-def test_growing_service_gets_a_higher_rate() -> None:
-    _, bucket = take_budget(None, 10, 5, 0)
-
-    assert take_budget(bucket, 10_000, 10_000, 1_000)[0] == 100
-
-
-@given(
-    st.lists(
-        st.tuples(st.integers(0, 40_000), st.integers(0, 200), st.integers(0, 200)), max_size=30
-    )
-)
-def test_window_allows_at_most_two_buckets(
-    steps: list[tuple[int, int, int]],
-) -> None:
-    now_ms = 0
-    bucket: Bucket | None = None
-    grants: list[tuple[int, int]] = []
-    largest = 5
-    for later_ms, more, wanted in steps:
-        now_ms += later_ms
-        instances = wanted + more
-        largest = max(largest, -(-instances * 3 // 10))
-        granted, bucket = take_budget(bucket, instances, wanted, now_ms)
-        assert 0 <= granted <= wanted
-        if bucket is not None:
-            assert 0 <= bucket.level < bucket.capacity * WINDOW_MS
-        grants.append((now_ms, granted))
-        # The bucket is always full again after one window.
-        assert take_budget(bucket, 100, 100, now_ms + WINDOW_MS)[0] >= 30
-    for start_ms, _ in grants:
-        within = sum(g for at_ms, g in grants if start_ms <= at_ms <= start_ms + WINDOW_MS)
-        assert within <= 2 * largest
+def test_one_heard_instance_replaces_a_backup() -> None:
+    assert evicts(source="restore", heard="a", silent="aaa")
+    assert not evicts(source="restore", silent="aaa")
 
 
-@given(st.integers(1, 500), st.lists(st.integers(1, 5_000), max_size=40))
-def test_refill_loses_nothing_to_rounding(instances: int, waits: list[int]) -> None:
-    granted, bucket = take_budget(None, instances, instances, 0)
-    capacity = granted if instances > 5 else max(5, -(-instances * 3 // 10))
-    level = Fraction(capacity - granted)
-    now_ms, left = 0, instances - granted
-    for wait_ms in waits:
-        now_ms += wait_ms
-        level += Fraction(capacity * wait_ms, 30_000)
-        if level >= capacity:
-            break
-        granted, bucket = take_budget(bucket, instances, left, now_ms)
-        assert granted == min(left, int(level))
-        level -= granted
-        left -= granted
+def test_hold_time_ends_every_silence() -> None:
+    assert evicts(HOLD_MS)
+    assert evicts(hold_ms=60_000)
+
+
+def test_last_instance_is_kept() -> None:
+    assert not evicts(HOLD_MS - 1)
+
+
+def test_docs_have_the_same_table() -> None:
+    rows = "".join(f"| {r.condition} | {'Evict' if r.evicts else 'Keep'} |\n" for r in TABLE)
+    page = Path(__file__).parents[4] / "docs/explanation/outages.md"
+
+    assert f"|---|---|\n{rows}\n" in page.read_text()
