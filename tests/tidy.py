@@ -33,7 +33,7 @@ highest rate in httpx, h11, websockets, temporalio and sentry-sdk. "Door" is a r
 
 
 def module_problems(module: ast.Module, name: str) -> Iterator[str]:
-    """Yield the problems with a module's docstring, name and function lengths."""
+    """Yield the problems with a module's docstring, name, function lengths and comparisons."""
     docstring = ast.get_docstring(module)
     if not docstring or not docstring.splitlines()[0].endswith((".", ":", "?")):
         yield "The module has no summary. Start its docstring with a one-line sentence."
@@ -46,6 +46,16 @@ def module_problems(module: ast.Module, name: str) -> Iterator[str]:
                 lines -= _line_count(node.body[0])
             if lines > FUNCTION_LINES_MAX:
                 yield f"{node.name} has {lines} lines, over {FUNCTION_LINES_MAX}. Split it."
+        elif isinstance(node, ast.Compare | ast.Attribute) and _matches_why(node):
+            yield f"Line {node.lineno} depends on the wording of 'why'. Use a field, like 'cause'."
+
+
+def _matches_why(node: ast.Compare | ast.Attribute) -> bool:
+    if isinstance(node, ast.Attribute):
+        return node.attr == "startswith" and ast.unparse(node.value).endswith("why")
+    code = ast.unparse(node)
+    is_text = re.search(r"'\w|\b[A-Z_]{3,}\b", code) and "len(" not in code
+    return bool(is_text and re.search(r"\bwhy\b(?!')", code))
 
 
 def _line_count(node: ast.stmt) -> int:

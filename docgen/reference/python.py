@@ -65,6 +65,7 @@ PAGES = {
         "CheckState LoadReport Choice Candidate Split SplitList Rollout RolloutPlan "
         "WatchEvent RolloutStatus RolloutList VersionFigures InstanceOverride "
         "OverrideList NodeStatus NodeProblem SiteStatus Build Description description_of "
+        "Cause Silence SilenceSource "
         "DescriptionKind AuthMode ChangeKind CheckKind CheckStatus Consistency Health HealthFilter "
         "OverrideField PolicyName RegistrationState RolloutFailureAction RolloutLabel RolloutState "
         "Role Severity Source TrafficSource",

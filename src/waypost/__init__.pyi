@@ -75,6 +75,7 @@ from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.call_report import AttemptReport, CallReport, explain
 from waypost.integrations._outbound.call_request import CallRequest
 from waypost.model import (
+    Cause,
     Change,
     ChangeKind,
     Health,
@@ -84,6 +85,7 @@ from waypost.model import (
     Record,
     Role,
     Silence,
+    SilenceSource,
     Source,
     WatchEvent,
 )
@@ -102,6 +104,7 @@ __all__ = [
     "CallReport",
     "CallRequest",
     "Candidate",
+    "Cause",
     "Change",
     "ChangeKind",
     "Check",
@@ -158,6 +161,7 @@ __all__ = [
     "ServiceSummary",
     "Severity",
     "Silence",
+    "SilenceSource",
     "SiteStatus",
     "Source",
     "Split",

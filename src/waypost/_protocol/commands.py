@@ -29,7 +29,16 @@ from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.versions import NEWEST
-from waypost.model import Attachment, Health, Instance, InstanceId, Revision, ServiceName, SessionId
+from waypost.model import (
+    Attachment,
+    Cause,
+    Health,
+    Instance,
+    InstanceId,
+    Revision,
+    ServiceName,
+    SessionId,
+)
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
@@ -45,6 +54,7 @@ class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     session: SessionId = ""
     health: Health = "passing"
     why: str = ""
+    cause: Cause = ""
 
 
 class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -60,10 +70,6 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     crash: str = ""
 
 
-WHY_CRASHED: Final = "crashed: "
-"""The start of the reason for a removal whose provider has reported a crash."""
-
-
 class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """Set the health of an instance. The command returns 0.
 
@@ -75,10 +81,7 @@ class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     health: Health
     why: str = ""
     incarnation: int = 0
-
-
-WHY_NOT_ENABLED: Final = "its Nacos client registered it as not enabled"
-"""The reason for the only drain that ``enabled=True`` also suppresses in later registrations."""
+    cause: Cause = ""
 
 
 class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -90,6 +93,8 @@ class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The pairs that are added to the provider's metadata."""
     why: str = ""
     """The reason why ``enabled`` is False. It is set and reset together with ``enabled``."""
+    is_down: bool = False
+    """Whether Eureka clients see the maintenance as DOWN instead of OUT_OF_SERVICE."""
 
 
 OverrideField = Literal["weight", "enabled", "meta"]

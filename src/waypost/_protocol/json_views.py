@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from waypost.model import SITE_KEY, Health, InstanceId, Record, Revision, Role
+from waypost.model import SITE_KEY, Cause, Health, InstanceId, Record, Revision, Role
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):
@@ -50,6 +50,8 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     """The session or lease that keeps the instance registered."""
     revision: Revision
     """The revision of the instance's last change."""
+    cause: Cause | msgspec.UnsetType = msgspec.UNSET
+    """The reason in a form that programs can compare, such as `maintenance`. Omitted if empty."""
     site: str | msgspec.UnsetType = msgspec.UNSET
     """The site that the instance belongs to. Omitted for local instances."""
     role: Role | msgspec.UnsetType = msgspec.UNSET
@@ -78,6 +80,7 @@ def instance_view(record: Record, role: Role | msgspec.UnsetType = msgspec.UNSET
         suspect=record.suspect,
         session=record.session,
         revision=record.revision,
+        cause=record.cause or msgspec.UNSET,
         site=instance.meta.get(SITE_KEY, msgspec.UNSET),
         role=role,
     )

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from waypost.errors import Rejected
-from waypost.model import InstanceId, Record, ServiceName
+from waypost.model import Cause, InstanceId, Record, ServiceName
 
 WHY_OPERATOR: Final = "disabled by an operator"
 REASON_CHARS_MAX: Final = 480
@@ -45,14 +45,14 @@ def maintenance_why(reason: str) -> str:
     return f"{WHY_OPERATOR}: {reason}" if reason else WHY_OPERATOR
 
 
-def is_maintenance(why: str) -> bool:
-    """Return True if the ``why`` of a record says that an operator has disabled the instance."""
-    return why.startswith(WHY_OPERATOR)
+def is_maintenance(cause: Cause) -> bool:
+    """Return True if a record with this cause was disabled by an operator."""
+    return cause in ("maintenance", "maintenance_down")
 
 
 def refuse_undrain_in_maintenance(record: Record) -> None:
     """Raise ``Rejected`` if an undrain would not return an instance to service."""
-    if is_maintenance(record.why):
+    if is_maintenance(record.cause):
         instance = record.instance
         raise Rejected(
             f"The instance is in maintenance ({record.why}). End the maintenance with 'waypost "

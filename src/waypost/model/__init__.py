@@ -53,6 +53,7 @@ from waypost.model._names import validate_namespace as validate_namespace
 from waypost.model._names import written_name as written_name
 
 __all__ = [
+    "Cause",
     "Change",
     "ChangeKind",
     "Health",
@@ -66,6 +67,7 @@ __all__ = [
     "ServiceName",
     "SessionId",
     "Silence",
+    "SilenceSource",
     "Source",
     "WatchEvent",
 ]
@@ -95,6 +97,30 @@ current revision.
 Health = Literal["starting", "passing", "warning", "critical", "draining"]
 """The health state of an instance. Only "passing" and "warning" instances receive calls."""
 HEALTHS: tuple[Health, ...] = ("starting", "passing", "warning", "critical", "draining")
+Cause = Literal[
+    "",
+    "removed",
+    "crashed",
+    "lost",
+    "maintenance",
+    "maintenance_down",
+    "nacos_disabled",
+    "nacos_unhealthy",
+    "eureka_disabled",
+    "eureka_unknown",
+    "eureka_override_up",
+    "eureka_override_down",
+    "eureka_override_starting",
+    "eureka_override_out_of_service",
+]
+"""The reason for a removal, or for the health that was set on an instance. It is usually "".
+
+An instance is "removed" on request, "crashed" if its provider has reported a crash, and otherwise
+"lost". "maintenance_down" is a maintenance that Eureka clients see as DOWN. The values for Nacos
+and Eureka preserve states of those APIs that ``Health`` does not distinguish.
+"""
+SilenceSource = Literal["session", "ttl", "check", "restore"]
+"""The detector that has made an instance suspect. See ``Silence``."""
 Role = Literal["serving", "spare", "down"]
 """Whether an instance gets calls ("serving"), would if others failed ("spare"), or cannot."""
 ChangeKind = Literal["up", "changed", "down"]
@@ -211,7 +237,7 @@ class Silence(msgspec.Struct, frozen=True, array_like=True, gc=False):
         lease_ms: The time within which the registry expects to hear from it, in milliseconds.
     """
 
-    source: Literal["session", "ttl", "check", "restore"]
+    source: SilenceSource
     heard_ms: int
     lease_ms: int
 
@@ -228,12 +254,13 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         instance: The instance as registered by its provider.
         health: The current health state.
         since_ms: The cluster time at which ``health`` last changed, in milliseconds.
-        why: The reason for the current health state, or "".
+        why: The human-readable reason for the current health state, or "".
         suspect: Whether the registry has stopped hearing from the instance. A suspect
             instance is used only if no other instance is available.
         session: The session that keeps the instance registered, or "" for a permanent instance.
         revision: The revision of the latest change, in the log of the instance's own site.
         silence: The details about a suspect instance, or None.
+        cause: The reason in a form that programs can compare, unlike ``why``.
     """
 
     instance: Instance
@@ -244,6 +271,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: SessionId
     revision: Revision
     silence: Silence | None = None
+    cause: Cause = ""
 
     @property
     def site(self) -> str:
@@ -258,7 +286,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
         revision: The revision of the change. Changes that were committed together share it.
         kind: Whether the instance was added ("up"), modified ("changed") or removed ("down").
         record: The record after the change. For "down", this is the last record, with the reason
-            for the removal in ``why``.
+            for the removal in ``why`` and ``cause``.
         at_ms: The cluster time of the change, in milliseconds, or 0 if it is unknown.
         by: The identity that made the change. It is empty unless the watcher has permission to
             operate the service.

@@ -28,13 +28,13 @@ def is_drained(record: Record) -> bool:
     return record.health == "draining" or record.instance.weight == 0
 
 
-def note_removal(catalog: Catalog, last: Record, *, has_crashed: bool) -> None:
+def note_removal(catalog: Catalog, last: Record) -> None:
     """Record the effect of an instance's removal, before its owner's quota is released."""
     name = last.instance.service
     is_last = name not in catalog.services.by_name
     if is_last:
         catalog.crashes.pop(name, None)
-    if has_crashed and not (is_drained(last) or is_lane(name)):
+    if last.cause != "removed" and not (is_drained(last) or is_lane(name)):
         catalog.applied.crashed.append(last)
         if is_last:
             owner = catalog.owners.owner_of(key_of(last))

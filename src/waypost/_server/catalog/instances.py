@@ -13,7 +13,6 @@ instance is never visible without its checks.
 from msgspec.structs import replace
 
 from waypost._protocol.commands import (
-    WHY_CRASHED,
     Deregister,
     Outcome,
     ReapCheck,
@@ -40,7 +39,7 @@ from waypost._server.catalog.tables.overrides import overridden
 from waypost._server.catalog.tables.services import ServiceEntry, unknown_service
 from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
-from waypost.model import LANE_MARK, InstanceId, Record, SessionId
+from waypost.model import LANE_MARK, Cause, InstanceId, Record, SessionId
 from waypost.model._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 
 INCARNATION_MAX = 2**53 - 1
@@ -53,7 +52,6 @@ REQUESTED_MAX = 2**52
 
 The upper half of the range stays free, so that a client cannot exhaust the counter.
 """
-WHY_DEREGISTERED = "deregistered"
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
@@ -110,6 +108,7 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
         command.session,
         catalog.revision,
         silence,
+        command.cause,
     )
     if given.service in catalog.routing_rules:
         note_version(catalog, given)
@@ -151,10 +150,10 @@ def _register_again(
     is_unchanged = given == held
     if is_unchanged:
         given = held
-    health, why, since_ms = command.health, command.why, catalog.now_ms
+    health, why, cause, since_ms = command.health, command.why, command.cause, catalog.now_ms
     if before.health == "draining" and incarnation == held.incarnation:
         # Re-registering must not undo a drain that an operator requested.
-        health, why = "draining", before.why
+        health, why, cause = "draining", before.why, before.cause
     if given.node != held.node:
         instance_moved(catalog, given, held.node)
     silence = None
@@ -163,12 +162,13 @@ def _register_again(
         silence = catalog.checks.silence_of((held.service, held.id))
     if health == before.health:
         since_ms = before.since_ms
-        if is_unchanged and is_same_session and why == before.why and silence == before.silence:
+        is_same_state = why == before.why and cause == before.cause and silence == before.silence
+        if is_unchanged and is_same_session and is_same_state:
             return incarnation
     if not is_same_session and before.session:
         catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
     record = Record(
-        given, health, since_ms, why, bool(silence), session_id, catalog.revision, silence
+        given, health, since_ms, why, bool(silence), session_id, catalog.revision, silence, cause
     )
     is_start = given.version != held.version or (
         before.health == "draining" and health != "draining"
@@ -229,19 +229,21 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
     if isinstance(found, Refused):
         return found
     service, before = found
-    health, why, since_ms = command.health, command.why, catalog.now_ms
+    health, why, cause, since_ms = command.health, command.why, command.cause, catalog.now_ms
     instance = before.instance
     key = instance.service, instance.id
     if (layer := catalog.overrides.layers.get(key)) is not None:
         shown = overrides.note_health(catalog, layer, command)
-        health, why = shown.health, shown.why
+        health, why, cause = shown.health, shown.why, shown.cause
     if catalog.checks.instances:
         health, why = catalog.checks.declare(key, instance.node, health, why)
     if health == before.health:
-        if why == before.why:
+        if why == before.why and cause == before.cause:
             return 0
         since_ms = before.since_ms
-    record = replace(before, health=health, since_ms=since_ms, why=why, revision=catalog.revision)
+    record = replace(
+        before, health=health, since_ms=since_ms, why=why, cause=cause, revision=catalog.revision
+    )
     catalog.services.put(service, before, record)
     return 0
 
@@ -256,8 +258,10 @@ def deregister(catalog: Catalog, command: Deregister) -> Outcome:
     author = catalog.identities.by_name.get(catalog.services.author.name)
     if author and author.grants.nomad and (owner := catalog.owners.owner_of(key)):
         catalog.applied.removed_by_nomad.append((key, owner))
-    why = WHY_CRASHED + command.crash if command.crash else WHY_DEREGISTERED
-    remove(catalog, *found, why, has_crashed=bool(command.crash))
+    if command.crash:
+        remove(catalog, *found, f"crashed: {command.crash}", "crashed")
+    else:
+        remove(catalog, *found, "deregistered")
     return 0
 
 
@@ -269,18 +273,18 @@ def reap_check(catalog: Catalog, command: ReapCheck) -> Outcome:
         return 0
     service = catalog.services.by_name[command.service]
     why = f"check {state.check.id!r} stayed critical"
-    remove(catalog, service, service[command.id], why, has_crashed=True)
+    remove(catalog, service, service[command.id], why, "lost")
     return 1
 
 
 def remove(
-    catalog: Catalog, service: ServiceEntry, record: Record, why: str, *, has_crashed: bool = False
+    catalog: Catalog, service: ServiceEntry, record: Record, why: str, cause: Cause = "removed"
 ) -> None:
     """Remove an instance and its checks."""
-    last = replace(record, why=why, revision=catalog.revision)
+    last = replace(record, why=why, cause=cause, revision=catalog.revision)
     catalog.services.remove(service, last)
-    if has_crashed or catalog.crashes:
-        crashes.note_removal(catalog, last, has_crashed=has_crashed)
+    if cause != "removed" or catalog.crashes:
+        crashes.note_removal(catalog, last)
     if catalog.overrides.layers:
         overrides.note_removed(catalog, (service.name, record.instance.id))
     if catalog.owners.owned:

@@ -24,7 +24,6 @@ from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, LEASE_PREFIX,
 from waypost.errors import Invalid
 from waypost.model import Attachment, Record, SessionId, Silence
 
-WHY_SESSION_ENDED = "session ended"
 WHY_LEASE_EXPIRED = "lease expired"
 
 
@@ -58,7 +57,7 @@ def detach(catalog: Catalog, command: Detach) -> Outcome:
         return unknown_session(command.session)
     for record in catalog.held(session):
         service = catalog.services.by_name[record.instance.service]
-        remove(catalog, service, record, WHY_SESSION_ENDED)
+        remove(catalog, service, record, "session ended")
     _close(catalog, session)
     return 0
 
@@ -87,7 +86,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
     records = catalog.held(session)
     for record in records:
         service = catalog.services.by_name[record.instance.service]
-        remove(catalog, service, record, command.why or WHY_LEASE_EXPIRED, has_crashed=True)
+        remove(catalog, service, record, command.why or WHY_LEASE_EXPIRED, "lost")
     _close(catalog, session)
     return len(records)
 
@@ -100,7 +99,7 @@ def sweep(catalog: Catalog, command: Sweep) -> Outcome:
         if record is None or record.revision != revision:
             continue
         if has_silent_session(record):
-            remove(catalog, catalog.services.by_name[name], record, why, has_crashed=True)
+            remove(catalog, catalog.services.by_name[name], record, why, "lost")
         elif checked := catalog.checks.instances.get((name, instance_id)):
             set_checked(catalog, record, replace(checked, is_evicted=True))
         count += 1

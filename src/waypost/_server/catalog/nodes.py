@@ -91,7 +91,13 @@ def remove_machine(catalog: Catalog, command: RemoveMachine) -> Outcome:
     is_reaped = catalog.services.author.is_node
     for record in records[:REMOVED_AT_ONCE]:
         service = catalog.services.by_name[record.instance.service]
-        remove(catalog, service, record, f"machine {name!r} is gone", has_crashed=is_reaped)
+        remove(
+            catalog,
+            service,
+            record,
+            f"machine {name!r} is gone",
+            "lost" if is_reaped else "removed",
+        )
     remaining = max(0, len(records) - REMOVED_AT_ONCE)
     if not (remaining or command.host):
         drop_node(catalog, DropNode(name))

@@ -62,27 +62,19 @@ def override(catalog: Catalog, command: Override) -> Outcome:
             f"The service {command.service!r} has no instance {command.id!r}. Register it first.",
         )
     provided = _provided(catalog, before)
-    # A client can drain with the reason of a maintenance, which an undrain then refuses to end.
-    ends_maintenance = "enabled" in command.reset and is_maintenance(provided.why)
+    # A registration that was built from the record can arrive after the maintenance has ended.
+    ends_maintenance = "enabled" in command.reset and is_maintenance(provided.cause)
     ends_drain = command.values.enabled and overridden(provided, values).health == "draining"
     if ends_maintenance or ends_drain:
-        provided = replace(provided, health="passing", why="")
+        provided = replace(provided, health="passing", why="", cause="")
     shown = overridden(provided, values)
     _store(catalog, key, values, provided)
     instance = replace(shown.instance, incarnation=before.instance.incarnation)
     health, why = catalog.checks.declare(key, instance.node, shown.health, shown.why)
-    if (instance, health, why) != (before.instance, before.health, before.why):
+    record = replace(before, instance=instance, health=health, why=why, cause=shown.cause)
+    if record != before:
         since_ms = before.since_ms if health == before.health else catalog.now_ms
-        record = Record(
-            instance,
-            health,
-            since_ms,
-            why,
-            before.suspect,
-            before.session,
-            catalog.revision,
-            before.silence,
-        )
+        record = replace(record, since_ms=since_ms, revision=catalog.revision)
         catalog.services.put(service, before, record)
     return 0
 
@@ -94,26 +86,25 @@ def _provided(catalog: Catalog, record: Record) -> Register:
     if layer is not None and layer.provided is not None:
         # A drain outlasts a repeated registration, so the layer may not contain it.
         if health == "draining" and layer.values.enabled is not False:
-            return replace(layer.provided, health=health, why=why)
+            return replace(layer.provided, health=health, why=why, cause=record.cause)
         return layer.provided
-    return Register(record.instance, "", health, why)
+    return Register(record.instance, "", health, why, record.cause)
 
 
 def note_registered(catalog: Catalog, key: InstanceKey, command: Register) -> None:
     """Store the provider's values after an instance with an override was registered."""
     layer = catalog.overrides.layers[key]
-    health, why = command.health, command.why
-    if is_maintenance(why):  # The command was built from the record, not by the provider.
-        held = layer.provided or Register(command.instance)
-        health, why = held.health, held.why
-    _store(catalog, key, layer.values, Register(command.instance, "", health, why))
+    own = command
+    if is_maintenance(command.cause):  # The command was built from the record, not by the provider.
+        own = layer.provided or Register(command.instance)
+    _store(catalog, key, layer.values, replace(own, instance=command.instance, session=""))
     catalog.overrides.gone.pop(key, None)
 
 
 def note_health(catalog: Catalog, layer: Layer, command: SetHealth) -> Register:
     """Store the provider's health, and return the values that consumers should see."""
     assert layer.provided is not None
-    provided = replace(layer.provided, health=command.health, why=command.why)
+    provided = replace(layer.provided, health=command.health, why=command.why, cause=command.cause)
     _store(catalog, (command.service, command.id), layer.values, provided)
     return overridden(provided, layer.values)
 

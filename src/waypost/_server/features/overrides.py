@@ -87,9 +87,12 @@ class OverrideOperations:
         is_other = principal is not None and principal.identity.name not in (registrant, ANYONE)
         return is_other or not looks_like_provider
 
-    async def begin_maintenance(self, key: InstanceKey, reason: str) -> None:
+    async def begin_maintenance(
+        self, key: InstanceKey, reason: str, *, is_down: bool = False
+    ) -> None:
         """Disable an instance. A reason that is too long is truncated."""
-        await self.change(*key, OperatorValues(enabled=False, why=reason[:REASON_CHARS_MAX]))
+        values = OperatorValues(enabled=False, why=reason[:REASON_CHARS_MAX], is_down=is_down)
+        await self.change(*key, values)
 
     async def end_maintenance(self, key: InstanceKey) -> None:
         """End an instance's maintenance, if it has one.

@@ -6,7 +6,6 @@ from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
 from waypost._protocol.commands import (
-    WHY_NOT_ENABLED,
     ActFor,
     Attach,
     Command,
@@ -34,7 +33,7 @@ ENABLE = Override(*KEY, OperatorValues(enabled=True))
 WEIGH = Override(*KEY, OperatorValues(5.0, None, {"gray": "true"}))
 RESET = Override(*KEY, OperatorValues(), ("weight", "enabled", "meta"))
 PROVIDE = Register(instance(weight=2.0, meta={"protocol": "dubbo", "gray": "false"}))
-COLD = Register(instance(), "", "draining", WHY_NOT_ENABLED)
+COLD = Register(instance(), "", "draining", cause="nacos_disabled")
 
 
 @pytest.fixture
@@ -94,7 +93,7 @@ def test_reason_follows_the_flag(feed: Feed):
 def test_registration_built_from_the_record_keeps_provider_health(feed: Feed):
     feed.apply(SetHealth(*KEY, "critical", "ill"), DISABLE)
     record = feed.record()
-    feed.apply(Register(record.instance, "", record.health, record.why), RESET)
+    feed.apply(Register(record.instance, "", record.health, record.why, record.cause), RESET)
     assert (feed.record().health, feed.record().why) == ("critical", "ill")
 
 
@@ -103,8 +102,8 @@ def test_removing_an_override_does_not_end_a_drain(feed: Feed):
     assert feed.record().health == "draining"
 
 
-def test_drain_that_looks_like_maintenance_can_be_ended(feed: Feed):
-    feed.apply(SetHealth(*KEY, "draining", "disabled by an operator"), WEIGH)
+def test_late_copy_of_a_maintenance_can_be_ended(feed: Feed):
+    feed.apply(Register(instance(), "", "draining", cause="maintenance"), WEIGH)
     assert feed.record().health == "draining"
     feed.one(RESET)
     assert feed.record().health == "passing"
@@ -165,4 +164,4 @@ def test_record_shows_override_before_and_after_loading(commands: list[Command])
         if is_registered:
             values, record = table.values_of(KEY), feed.record()
             assert (record.instance.weight == 5) == (values.weight == 5)
-            assert (record.why == "disabled by an operator") == (values.enabled is False)
+            assert (record.cause == "maintenance") == (values.enabled is False)

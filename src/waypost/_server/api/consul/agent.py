@@ -588,7 +588,7 @@ async def service_maintenance(call: Call) -> BufferedResponse:
         commands.append(DropCheck(instance.service, instance.id, "", check_id))
     # A draining instance is reported to Consul clients as being in maintenance mode. Disabling
     # maintenance mode must therefore also end the drain.
-    if record.health == "draining" and not is_maintenance(record.why):
+    if record.health == "draining" and not is_maintenance(record.cause):
         commands.append(SetHealth(instance.service, instance.id, "passing"))
     await call.write(commands)
     return _EMPTY

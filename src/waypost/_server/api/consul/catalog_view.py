@@ -25,7 +25,7 @@ from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeNa
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.offers import Offers
-from waypost._protocol.overrides import WHY_OPERATOR
+from waypost._protocol.overrides import WHY_OPERATOR, is_maintenance
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.names import (
     extras_of,
@@ -448,12 +448,13 @@ class CatalogView:
             each.check.id.startswith(MAINTENANCE) for each in self.stored(record)
         ):
             return None
+        notes = why.removeprefix(f"{WHY_OPERATOR}: ") if is_maintenance(record.cause) else why
         return _synthetic_check(
             node_of(instance),
             f"{MAINTENANCE if is_drained else 'waypost:'}{service_id}",
             "Service Maintenance Mode" if is_drained else "Waypost health",
             status,
-            why.removeprefix(f"{WHY_OPERATOR}: ") if is_drained else "",
+            notes if is_drained else "",
             why or declared,
             record,
             self.namespace,

@@ -42,16 +42,12 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.features.container import Features
 from waypost._server.interop.eureka.bodies import (
-    REASON_DOWN,
-    WHY_OWN_DRAIN,
-    WHY_UNKNOWN,
     InstanceInfo,
     dirty_ms_of,
     health_of,
     instance_of,
     overridden,
     override_of,
-    overriding,
     own_meta,
     read_info,
     read_status,
@@ -63,15 +59,11 @@ from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.key_locks import KeyLocks
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import Health, Instance, InstanceId, ServiceName
+from waypost.model import Instance, ServiceName
 from waypost.model._limits import EUREKA_BODY_BYTES_MAX
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
 _LATEST: Final = Resolve("", consistency="linearizable")
-_MAINTENANCE_REASONS: Final = {
-    "OUT_OF_SERVICE": "Eureka status OUT_OF_SERVICE",
-    "DOWN": REASON_DOWN,
-}
 _MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
 _GZIPPED: Final = (b"content-encoding", b"gzip")
 _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
@@ -226,17 +218,18 @@ class EurekaApi(HttpApi[Route[Handler]]):
             with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
                 await self.registry.renew(instance.service, instance.id)
                 return
-        before = self._declared(instance.service, instance.id)
         # The catalog applies maintenance itself. A copy in the registration would outlive it.
-        override = "UNKNOWN" if is_maintenance(before[1]) else override_of(*before)
-        health, why = overridden(
+        override = "UNKNOWN" if held is None or is_maintenance(held.cause) else override_of(held)
+        health, why, cause = overridden(
             info.status, info.overridden if override == "UNKNOWN" else override
         )
-        if before == ("draining", WHY_OWN_DRAIN) and health != "draining":
+        if held is not None and held.cause == "eureka_disabled" and health != "draining":
             # The instance started this drain by reporting OUT_OF_SERVICE. Unlike a drain started by
             # an operator, this drain ends when the instance registers with another status.
-            await self.registry.set_health(instance.service, instance.id, health, why)
-        await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
+            await self.registry.set_health(instance.service, instance.id, health, why, cause=cause)
+        await self.registry.register(
+            instance, ttl_ms=ttl_ms_of(info), health=health, why=why, cause=cause
+        )
 
     async def _renew(self, request: Request, app: str, instance: str) -> Response:
         try:
@@ -259,7 +252,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         await self.registry.renew(service, own_id)
         record = self.reads.record(service, own_id)
         dirty = _query(request).get("lastDirtyTimestamp", "")
-        if self.reads.catalog.declared(record) == ("critical", WHY_UNKNOWN):
+        if record.cause == "eureka_unknown":
             raise UnknownInstance(
                 "The instance's status override was removed. Register it again to report its "
                 "status."
@@ -286,27 +279,29 @@ class EurekaApi(HttpApi[Route[Handler]]):
         is_own = "lastDirtyTimestamp" in query or (
             record is not None and record.instance.host == request.client.address
         )
-        reason = _MAINTENANCE_REASONS.get(status)
-        if reason and overrides.is_from_operator(key, looks_like_provider=is_own):
-            await overrides.begin_maintenance(key, reason)
+        disables = status in ("OUT_OF_SERVICE", "DOWN")
+        if disables and overrides.is_from_operator(key, looks_like_provider=is_own):
+            await overrides.begin_maintenance(
+                key, f"Eureka status {status}", is_down=status == "DOWN"
+            )
             return BufferedResponse.of()
-        await self.registry.set_health(*key, *overriding(status))
-        if not reason:
+        health, why, cause = overridden(status, status)
+        await self.registry.set_health(*key, health, why, cause=cause)
+        if not disables:
             await overrides.end_maintenance(key)
         return BufferedResponse.of()
 
     async def _end_override(self, request: Request, app: str, instance: str) -> Response:
         key = _service_of(request, app), id_of(instance)
         value = _query(request).get("value", "UNKNOWN")
-        health, why = health_of(read_status(value, "value"))
+        health, why, cause = health_of(read_status(value, "value"))
         require(SetHealth(*key, health, why))
         await self.reads.make_fresh(_LATEST)
         record = self.reads.record(*key)
-        declared = self.reads.catalog.declared(record)
         # Only a Eureka client would register again to replace the status UNKNOWN.
-        keeps_health = is_maintenance(declared[1]) and not dirty_ms_of(record)
-        if override_of(*declared) != "UNKNOWN" and not keeps_health:
-            await self.registry.set_health(*key, health, why)
+        keeps_health = is_maintenance(record.cause) and not dirty_ms_of(record)
+        if override_of(record) != "UNKNOWN" and not keeps_health:
+            await self.registry.set_health(*key, health, why, cause=cause)
         await self.features.overrides.end_maintenance(key)
         return BufferedResponse.of()
 
@@ -314,16 +309,6 @@ class EurekaApi(HttpApi[Route[Handler]]):
         values = OperatorValues(meta=own_meta(_query(request)))
         await self.features.overrides.change(_service_of(request, app), id_of(instance), values)
         return BufferedResponse.of()
-
-    def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:
-        """Return the health and reason that were set on an instance, ignoring its health checks.
-
-        If the instance does not exist, return "passing" with an empty reason.
-        """
-        try:
-            return self.reads.catalog.declared(self.reads.record(service, instance_id))
-        except (UnknownService, UnknownInstance):
-            return "passing", ""
 
 
 def _service_of(request: Request, app: str) -> ServiceName:

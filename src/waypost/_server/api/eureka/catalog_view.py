@@ -472,7 +472,7 @@ class CatalogView:
         return info_of_record(
             shown,
             status=status_of(record, is_resolvable=is_resolvable),
-            override=override_of(*catalog.declared(record)),
+            override=override_of(record),
             ttl_ms=catalog.ttl_ms_of(record),
         )
 

@@ -21,8 +21,6 @@ from waypost._server.catalog.tables.services import ServiceEntry, key_of
 from waypost._server.features.container import Features
 from waypost._server.interop.nacos.instances import (
     BEAT_MS,
-    WHY_DISABLED,
-    WHY_UNHEALTHY,
     Host,
     cluster_of,
     health_of,
@@ -45,7 +43,7 @@ BATCH_MAX: Final = 2_000
 
 The whole batch must fit in a single write to the log.
 """
-_PACKED_DISABLED: Final = pack(WHY_DISABLED)
+_PACKED_DISABLED: Final = pack("nacos_disabled")
 _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 
 
@@ -217,7 +215,7 @@ class Registrations:
         try:
             if not self._registry.is_connected(*key_of(record)):
                 await self._registry.renew(*key_of(record))
-                if record.why == WHY_UNHEALTHY:
+                if record.cause == "nacos_unhealthy":
                     await self._registry.set_health(*key_of(record), "passing")
         except (UnknownService, UnknownInstance, UnknownSession):
             return None
@@ -275,7 +273,7 @@ class Registrations:
         if not self._registry.is_connected(*key_of(record)):
             await self.remove(record)
             return
-        take_over = Register(record.instance, "", record.health, record.why)
+        take_over = Register(record.instance, "", record.health, record.why, record.cause)
         remove = Deregister(*key_of(record), record.instance.incarnation)
         await self._registry.write([take_over, remove])
 
@@ -289,11 +287,12 @@ class Registrations:
         require(SetHealth(held.service, held.id, "passing"))
         commands: list[Command] = []
         if instance != held:
-            commands.append(Register(instance, before.session, health, why))
-        if host.enabled and (health, why) == ("draining", WHY_DISABLED):
+            commands.append(Register(instance, before.session, health, why, before.cause))
+        if host.enabled and before.cause == "nacos_disabled":
             commands.append(SetHealth(held.service, held.id, "passing"))
         elif not host.enabled and health != "draining":
-            commands.append(SetHealth(held.service, held.id, "draining", WHY_DISABLED))
+            health, why, cause = health_of(host)
+            commands.append(SetHealth(held.service, held.id, health, why, cause=cause))
         if commands:
             await self._write(commands)
 
@@ -335,12 +334,18 @@ class Registrations:
             # persistent host.
             host = replace(host, healthy=True)
             ttl_ms, checks = 0, self._checks.checks_from(sender, [_check_of(name, host)])
-        instance, (health, why) = instance_of(name, host, service), health_of(host)
+        instance, (health, why, cause) = instance_of(name, host, service), health_of(host)
         await registry.register(
-            instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
+            instance,
+            ttl_ms=ttl_ms,
+            suspect_ms=suspect_ms,
+            health=health,
+            why=why,
+            cause=cause,
+            checks=checks,
         )
-        if before is not None and before.why == WHY_DISABLED and host.enabled:
-            await registry.set_health(service, instance.id, health, why)
+        if before is not None and before.cause == "nacos_disabled" and host.enabled:
+            await registry.set_health(service, instance.id, health, why, cause=cause)
 
     async def _write(self, commands: list[Command]) -> None:
         for outcome in (await self._registry.write(commands)).outcomes:
@@ -351,15 +356,15 @@ def _commands(
     name: NacosName, host: Host, service: ServiceName, before: Record | None, session: SessionId
 ) -> list[Command]:
     instance = instance_of(name, host, service)
-    health, why = health_of(host)
+    health, why, cause = health_of(host)
     if before is None:
-        return [Register(instance, session, health, why)]
+        return [Register(instance, session, health, why, cause)]
     _refuse_if_persistent(before)
     if before.session != session:
         instance = replace(instance, incarnation=before.instance.incarnation)
-    commands: list[Command] = [Register(instance, session, health, why)]
-    if before.why == WHY_DISABLED and host.enabled:
-        commands.append(SetHealth(service, instance.id, health, why))
+    commands: list[Command] = [Register(instance, session, health, why, cause)]
+    if before.cause == "nacos_disabled" and host.enabled:
+        commands.append(SetHealth(service, instance.id, health, why, cause=cause))
     return commands
 
 

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from waypost._protocol.commands import Register
 from waypost._server.api.nacos.registrations import BATCH_MAX
 from waypost._server.catalog.rows import Records
-from waypost._server.interop.nacos.instances import WHY_DISABLED
 from waypost._server.interop.nacos.names import NacosName, name_of
 from waypost._server.registry.reads.watches import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
@@ -62,15 +61,15 @@ class Standby:
             held = (self._reads.catalog.service(own.instance.service) or {}).get(instance_id)
             if held is None or held.suspect:
                 instance = replace(own.instance, incarnation=0)
-                due.append(Register(instance, own.session, own.health, own.why))
+                due.append(Register(instance, own.session, own.health, own.why, own.cause))
                 self.forget(instance_id)
             elif held.session == own.session:
                 self.forget(instance_id)
-            elif own.health == "draining" != held.health and own.why != WHY_DISABLED:
+            elif own.health == "draining" != held.health and own.cause != "nacos_disabled":
                 # The instance is no longer draining in the catalog. Update the saved record, so
                 # that a later re-registration does not put the instance back into the draining
                 # state.
-                self._records[instance_id] = replace(own, health="passing", why="")
+                self._records[instance_id] = replace(own, health="passing", why="", cause="")
         self._update_watches()
         return due
 

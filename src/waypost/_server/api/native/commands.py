@@ -89,6 +89,8 @@ def _validate(command: ServiceCommand, node: Node, session: ConnectionSession) -
         validate_instance_id(command.id)
     if isinstance(command, Deregister) and command.crash:
         validate_why(command.crash)
+    if isinstance(command, SetHealth) and command.cause:
+        raise _reserved_cause()
     if isinstance(command, SetRouting):
         validate_split(command)
     if isinstance(command, Override):
@@ -98,11 +100,17 @@ def _validate(command: ServiceCommand, node: Node, session: ConnectionSession) -
         validate_override(node.catalog, command)
 
 
+def _reserved_cause() -> Invalid:
+    return Invalid("Only the registry sets the cause. Leave it empty.", field="cause")
+
+
 def _registration(command: Register, own: ConnectionSession) -> Register:
     """Validate a registration and return it with its canonical service name and session id."""
     instance = validate_instance(command.instance)
     if command.why:
         validate_why(command.why)
+    if command.cause:
+        raise _reserved_cause()
     session = command.session
     if own.principal is not None:
         is_attached = own.id and session == own.name

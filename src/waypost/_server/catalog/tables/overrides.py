@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.commands import WHY_NOT_ENABLED, OperatorValues, Override, Register
+from waypost._protocol.commands import OperatorValues, Override, Register
 from waypost._protocol.facts import weight_in
 from waypost._protocol.overrides import maintenance_why
 from waypost._server.catalog.overlay import overlay
@@ -58,19 +58,21 @@ class OverrideTable:
             flag.enabled,
             held.meta | given.meta,
             flag.why if flag.enabled is False else "",
+            flag.is_down and flag.enabled is False,
         )
 
 
 def overridden(provided: Register, values: OperatorValues) -> Register:
     """Return a registration with an operator's values in place of the provider's."""
-    instance, health, why = provided.instance, provided.health, provided.why
+    instance, health, why, cause = provided.instance, provided.health, provided.why, provided.cause
     # The metadata is the only place where an operator can set a weight through the Eureka API.
     weights = values.weight, weight_in(values.meta), instance.weight
     weight = next((each for each in weights if each is not None), None)
     if values.enabled is False:
         health, why = "draining", maintenance_why(values.why)
-    elif values.enabled and (health, why) == ("draining", WHY_NOT_ENABLED):
+        cause = "maintenance_down" if values.is_down else "maintenance"
+    elif values.enabled and cause == "nacos_disabled":
         # Any other drain stays in effect, because its provider may be shutting down.
-        health, why = "passing", ""
+        health, why, cause = "passing", "", ""
     instance = replace(instance, weight=weight, meta=instance.meta | values.meta)
-    return Register(instance, provided.session, health, why)
+    return Register(instance, provided.session, health, why, cause)

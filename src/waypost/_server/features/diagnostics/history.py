@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from waypost._protocol.commands import WHY_CRASHED
 from waypost._protocol.diagnostics import (
     LIMIT_MAX,
     InstanceEvent,
@@ -21,8 +20,7 @@ from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing import RoutingRule, event_of, rollout_text, split_of
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.crashes import is_drained
-from waypost._server.catalog.history import Author, EntryChanges, History
-from waypost._server.catalog.leases import WHY_SESSION_ENDED
+from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.routing import RuleHistory
@@ -63,20 +61,18 @@ async def changes_of(
                 who = (author.name, author.address) if shows_author(service) else ("", "")
                 if request.id in ("", record.instance.id):
                     when = entry.revision, _time_ms(entry)
-                    what = instance_view(record), _event_of(kind, author, record)
+                    what = instance_view(record), _event_of(kind, record)
                     found.append(PastChange(*when, kind, author.protocol, *who, *what))
         if len(found) >= request.limit:
             return PastChanges(found, entry.revision)
     return PastChanges(found, is_complete=begins_ms(history) <= request.time_ms)
 
 
-def _event_of(kind: ChangeKind, author: Author, record: Record) -> InstanceEvent:
+def _event_of(kind: ChangeKind, record: Record) -> InstanceEvent:
     if kind != "down":
         return "suspect" if record.suspect else record.health
-    is_requested = bool(author.protocol) or record.why == WHY_SESSION_ENDED
-    has_failed = record.why.startswith(WHY_CRASHED) or not is_requested
     # A drained instance was about to stop, even if its process exits without deregistering.
-    return "lost" if has_failed and not is_drained(record) else "removed"
+    return "removed" if record.cause == "removed" or is_drained(record) else "lost"
 
 
 async def with_splits(

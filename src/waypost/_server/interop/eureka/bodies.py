@@ -34,11 +34,10 @@ import msgspec
 
 from waypost._protocol.facts import facts_of, missing_facts, with_facts
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.overrides import maintenance_why
 from waypost._protocol.schemes import declares_tls
 from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
 from waypost.errors import Invalid, none_of
-from waypost.model import NO_PORT, Health, Instance, Record, validate_instance
+from waypost.model import NO_PORT, Cause, Health, Instance, Record, validate_instance
 
 Status = Literal["UP", "DOWN", "STARTING", "OUT_OF_SERVICE", "UNKNOWN"]
 STATUSES: Final[tuple[Status, ...]] = get_args(Status)
@@ -128,12 +127,12 @@ _LONG_MAX: Final = 2**63 - 1
 """The largest Java ``long``, which is the type of Eureka's timestamps."""
 _PORT_MAX: Final = 65_535
 """The largest TCP port."""
-_OVERRIDE: Final = "override: "
-REASON_DOWN: Final = "Eureka status DOWN"
-"""The reason for a maintenance that Eureka clients see as DOWN instead of OUT_OF_SERVICE."""
-_WHY_DOWN: Final = maintenance_why(REASON_DOWN)
-WHY_UNKNOWN: Final = "status UNKNOWN"
-WHY_OWN_DRAIN: Final = "registered as OUT_OF_SERVICE"
+_OVERRIDE_CAUSES: Final[dict[Status, Cause]] = {
+    "UP": "eureka_override_up",
+    "DOWN": "eureka_override_down",
+    "STARTING": "eureka_override_starting",
+    "OUT_OF_SERVICE": "eureka_override_out_of_service",
+}
 
 
 class Port(msgspec.Struct, frozen=True, gc=False):
@@ -374,44 +373,39 @@ def _port(fields: Fields, name: str, default: Port) -> Port:
 # Health and status
 
 
-def health_of(status: Status) -> tuple[Health, str]:
-    """Convert an instance's self-reported Eureka status to a Waypost health and reason."""
-    why = {"UNKNOWN": WHY_UNKNOWN, "OUT_OF_SERVICE": WHY_OWN_DRAIN}.get(status, "")
-    return _HEALTHS[status], why
+def health_of(status: Status) -> tuple[Health, str, Cause]:
+    """Convert an instance's self-reported Eureka status to a health, reason and cause."""
+    if status == "UNKNOWN":
+        return "critical", "status UNKNOWN", "eureka_unknown"
+    if status == "OUT_OF_SERVICE":
+        return "draining", "registered as OUT_OF_SERVICE", "eureka_disabled"
+    return _HEALTHS[status], "", ""
 
 
-def overriding(status: Status) -> tuple[Health, str]:
-    """Convert a Eureka status override to a Waypost health and reason."""
-    return _HEALTHS[status], WHY_UNKNOWN if status == "UNKNOWN" else _OVERRIDE + status
-
-
-def overridden(status: Status, override: Status) -> tuple[Health, str]:
-    """Combine an instance's Eureka status and status override into a health and reason."""
+def overridden(status: Status, override: Status) -> tuple[Health, str, Cause]:
+    """Combine an instance's Eureka status and status override into a health, reason and cause."""
     if override == "UNKNOWN":
         return health_of(status)
-    health, why = overriding(override)
-    return (health if status in ("UP", "OUT_OF_SERVICE") else _HEALTHS[status]), why
+    health = _HEALTHS[override if status in ("UP", "OUT_OF_SERVICE") else status]
+    return health, f"override: {override}", _OVERRIDE_CAUSES[override]
 
 
-def override_of(health: Health, why: str) -> Status:
-    """Return the Eureka status override implied by a health and its reason.
-
-    Return ``UNKNOWN`` if there is no override.
-    """
-    for status in STATUSES:
-        if why == _OVERRIDE + status:
+def override_of(record: Record) -> Status:
+    """Return an instance's Eureka status override, or ``UNKNOWN`` if it has none."""
+    for status, cause in _OVERRIDE_CAUSES.items():
+        if record.cause == cause:
             return status
-    if why == _WHY_DOWN:
+    if record.cause == "maintenance_down":
         return "DOWN"
-    is_drained = health == "draining" and why != WHY_OWN_DRAIN
+    is_drained = record.health == "draining" and record.cause != "eureka_disabled"
     return "OUT_OF_SERVICE" if is_drained else "UNKNOWN"
 
 
 def status_of(record: Record, *, is_resolvable: bool) -> Status:
     """Return the Eureka status that consumers see for an instance."""
-    if record.health == "critical" and record.why == WHY_UNKNOWN:
+    if record.cause == "eureka_unknown":
         return "UNKNOWN"
-    status = "DOWN" if record.why == _WHY_DOWN else _STATUSES[record.health]
+    status = "DOWN" if record.cause == "maintenance_down" else _STATUSES[record.health]
     if status == "UP" and not is_resolvable:
         return "OUT_OF_SERVICE" if record.instance.weight == 0 else "DOWN"
     return status

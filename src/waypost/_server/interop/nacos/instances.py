@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.commands import WHY_NOT_ENABLED
 from waypost._protocol.facts import additions, facts_of, own_weights, with_facts
 from waypost._protocol.schemes import SCHEMES, scheme_of
 from waypost._server.interop.nacos.names import (
@@ -30,6 +29,7 @@ from waypost.model import (
     NO_PORT,
     NOTES_KEY,
     SITE_KEY,
+    Cause,
     Health,
     Instance,
     InstanceId,
@@ -46,8 +46,6 @@ LEASE_MS: Final = 15_000
 """Nacos's default time without a heartbeat before a host is marked unhealthy."""
 DELETE_MS: Final = 30_000
 """Nacos's default time without a heartbeat before a host is removed."""
-WHY_DISABLED: Final = WHY_NOT_ENABLED
-WHY_UNHEALTHY: Final = "its Nacos client registered it as not healthy"
 _RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY}
 _READABLE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{,110}")
 
@@ -177,11 +175,13 @@ def _metadata_of(instance: Instance, cluster: str) -> dict[str, str | None]:
     return {k: v for k, v in meta.items() if k not in NAME_KEYS and k != NOTES_KEY}
 
 
-def health_of(host: Host) -> tuple[Health, str]:
-    """Convert a Nacos instance's ``enabled`` and ``healthy`` flags to a health and reason."""
+def health_of(host: Host) -> tuple[Health, str, Cause]:
+    """Convert a host's ``enabled`` and ``healthy`` flags to a health, reason and cause."""
     if not host.enabled:
-        return "draining", WHY_DISABLED
-    return ("passing", "") if host.healthy else ("critical", WHY_UNHEALTHY)
+        return "draining", "its Nacos client registered it as not enabled", "nacos_disabled"
+    if not host.healthy:
+        return "critical", "its Nacos client registered it as not healthy", "nacos_unhealthy"
+    return "passing", "", ""
 
 
 def is_ephemeral(record: Record) -> bool:

@@ -79,6 +79,7 @@ from waypost.errors import (
 )
 from waypost.model import (
     Attachment,
+    Cause,
     Health,
     Instance,
     Revision,
@@ -162,6 +163,7 @@ class NodeRegistry:
         suspect_ms: int = 0,
         health: Health = "passing",
         why: str = "",
+        cause: Cause = "",
         checks: tuple[Check, ...] | None = None,
     ) -> Registered:
         """Register an instance that is kept alive by ``renew`` calls instead of a connection.
@@ -173,6 +175,7 @@ class NodeRegistry:
                 the instance becomes suspect.
             health: The initial health state.
             why: The reason for the health state.
+            cause: The state of another API that ``health`` represents.
             checks: The checks that replace the instance's current checks, or None to keep them.
 
         Returns:
@@ -186,9 +189,9 @@ class NodeRegistry:
         if why:
             validate_why(why)
         session = _lease_of(instance.service, instance.id) if ttl_ms else ""
-        command: Register | RegisterChecked = Register(instance, session, health, why)
+        command: Register | RegisterChecked = Register(instance, session, health, why, cause)
         if checks is not None:
-            command = RegisterChecked(Register(instance, session, health, why), checks)
+            command = RegisterChecked(Register(instance, session, health, why, cause), checks)
             validate_fields(command)
         if principal is not None:
             principal.require((command,))
@@ -225,7 +228,13 @@ class NodeRegistry:
         except UnknownSession:
             self.node.sessions.ended(session)
         return await self.register(
-            instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
+            instance,
+            ttl_ms=ttl_ms,
+            suspect_ms=suspect_ms,
+            health=health,
+            why=why,
+            cause=cause,
+            checks=checks,
         )
 
     async def renew(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
@@ -292,9 +301,16 @@ class NodeRegistry:
         return done.revision
 
     async def set_health(
-        self, service: str, instance_id: str, health: Health, why: str = "", incarnation: int = 0
+        self,
+        service: str,
+        instance_id: str,
+        health: Health,
+        why: str = "",
+        incarnation: int = 0,
+        *,
+        cause: Cause = "",
     ) -> Revision:
-        done = await self.write([SetHealth(service, instance_id, health, why, incarnation)])
+        done = await self.write([SetHealth(service, instance_id, health, why, incarnation, cause)])
         unwrap(done.outcomes[0])
         return done.revision
 

@@ -121,8 +121,8 @@ def test_info_round_trips_through_xml(info: InstanceInfo) -> None:
 
 @given(infos())
 def test_info_round_trips_through_a_record(info: InstanceInfo) -> None:
-    health, why = health_of(info.status)
-    record = Record(instance_of(info), health, 0, why, False, "lease", 1)
+    health, why, cause = health_of(info.status)
+    record = Record(instance_of(info), health, 0, why, False, "lease", 1, cause=cause)
 
     status = status_of(record, is_resolvable=True)
     again = shown(record, status=status, override="UNKNOWN", ttl_ms=ttl_ms_of(info))
@@ -153,7 +153,7 @@ def test_instance_of_any_api_encodes_in_both_formats(
     record = Record(instance, health, 5, "override: ", False, "", 1)
 
     status = status_of(record, is_resolvable=is_resolvable)
-    info = shown(record, status=status, override=override_of(health, record.why), ttl_ms=0)
+    info = shown(record, status=status, override=override_of(record), ttl_ms=0)
 
     by_json(info)
     by_xml(info)
@@ -253,11 +253,11 @@ def test_arbitrary_fields_are_parsed_or_rejected(fields: dict[str, Any]) -> None
     ],
 )
 def test_override_applies_unless_down_or_starting(own: Any, override: Any, status: str) -> None:
-    health, why = overridden(own, override)
-    record = Record(Instance("a", "a", "h", 1), health, 0, why, False, "", 1)
+    health, why, cause = overridden(own, override)
+    record = Record(Instance("a", "a", "h", 1), health, 0, why, False, "", 1, cause=cause)
 
     assert status_of(record, is_resolvable=True) == status
-    assert override_of(health, why) == override
+    assert override_of(record) == override
 
 
 @pytest.mark.parametrize("port", [8080, "8080", {"$": 8080}, {"$": "8080", "@enabled": True}])

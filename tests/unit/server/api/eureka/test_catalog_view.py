@@ -32,7 +32,9 @@ async def change(server: LocalServer, rng: random.Random) -> None:
             known = server.registry.unfiltered.catalog.service(service) or {}
             if instance_id in known:
                 health = rng.choice(HEALTHS)
-                await server.registry.set_health(service, instance_id, health, "override: DOWN")
+                await server.registry.set_health(
+                    service, instance_id, health, cause="eureka_override_down"
+                )
         case _:
             await suspect(server, service, instance_id)
 
@@ -43,7 +45,8 @@ async def suspect(server: LocalServer, service: str, instance_id: str) -> None:
     done = await server.registry.write([Attach(session, "elsewhere", 60_000, 60_000)])
     attachment = done.outcomes[0]
     assert isinstance(attachment, int)
-    instance = Instance(service, instance_id, "10.0.0.1", 80)
+    # With a shared address, the instance could be evicted between two reads.
+    instance = Instance(service, instance_id, f"{session}.invalid", 80)
     await server.registry.write([Register(instance, session), Suspect(session, attachment)])
 
 

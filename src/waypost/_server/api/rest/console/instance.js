@@ -8,9 +8,6 @@ import { addressOf, badge, button, card, confirm, serviceLink, stateBadge, state
 import { statusCard, trafficTiles } from "./traffic.js";
 import { t } from "./words.js";
 
-// The start of an instance's reason while it is in maintenance (see _protocol/overrides.py).
-const WHY_OPERATOR = "disabled by an operator";
-
 export const title = () => place().id;
 
 export async function show({ service, id, before }) {
@@ -82,12 +79,12 @@ function details(instance) {
   );
 }
 
-function actions({ id, incarnation, health, weight, why }, path) {
+function actions({ id, incarnation, health, weight, cause }, path) {
   const action = (label, effect, act, fields = () => []) =>
     button(label, () => confirm(label, id, effect, act, ...fields()));
   // Pin the incarnation, so that an action cannot affect a newer process with the same id.
   const incarnationQuery = `?incarnation=${incarnation}`;
-  const isInMaintenance = why.startsWith(WHY_OPERATOR);
+  const isInMaintenance = ["maintenance", "maintenance_down"].includes(cause);
   const comesBack = t(
     "The instance will receive calls again if it is healthy.",
     "只要实例健康，消费者就会重新向它发起调用。",

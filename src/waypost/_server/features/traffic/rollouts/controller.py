@@ -13,7 +13,7 @@ from contextvars import Context
 from functools import partial
 from typing import Final
 
-from waypost._protocol.commands import WHY_CRASHED, SetRouting
+from waypost._protocol.commands import SetRouting
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
@@ -150,7 +150,7 @@ class RolloutController:
         # An expired instance may only have lost the registry, so it counts once it is replaced.
         for last in applied.crashed:
             progress = self._progress_of(last.instance.service)
-            if progress is not None and last.why.startswith(WHY_CRASHED):
+            if progress is not None and last.cause == "crashed":
                 progress.note_crash(last)
 
     def _tick(self) -> None:
