@@ -39,7 +39,7 @@ INTERNAL = {
     # Only nodes write these, so they never appear in a client's frame.
     commands.PurgeRevoked,
     commands.RemoveMachine,
-    *(commands.ReapCheck, commands.ReportSilence, commands.ReportRefusal, commands.RaiseVersion),
+    *(commands.ReapCheck, commands.RaiseVersion),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
     commands.MarkRestored,
     *(commands.LogBatch, commands.Origin, commands.ActFor, commands.LogOut),

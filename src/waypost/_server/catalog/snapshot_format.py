@@ -12,7 +12,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     2 Records   [2, service, revision, [record, ...]]
     3 Windows   [3, [[client, [seq, index, outcome or nil, ...]], ...]]
     4 Bulk      [4, [[client, seq, [outcome, ...]], ...]]
-    5 Checked   [5, [[service, id, declared health, why, [check, ...]], ...]]
+    5 Checked   [5, [[service, id, declared health, why, [check, ...], is evicted], ...]]
     6 Checks    [6, [[node, [check, ...]], ...]]
     7 Nodes     [7, [node, ...]]
     8 Revisions [8, [[service, checks revision], ...]]
@@ -102,7 +102,7 @@ from waypost.model import (
 )
 
 MAGIC: Final = "waypost catalog"
-FORMAT: Final = 9
+FORMAT: Final = 10
 """The version of the snapshot format. Lower numbers belong to builds that were never released."""
 CHUNK_BYTES: Final = 128 * 1024
 """The target size of a snapshot chunk.

@@ -30,7 +30,6 @@ from waypost._protocol.health_checks import Check, CheckState, NodeEntry
 from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import Origins
-from waypost._server.catalog.eviction import Bucket
 from waypost._server.catalog.snapshot_format import CHUNK_BYTES, FORMAT, digest, dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
@@ -53,9 +52,9 @@ def state(catalog: Catalog) -> object:
         catalog.now_ms,
         catalog.serial,
         catalog.services.instance_count,
-        catalog.services.orphan_count,
+        set(catalog.services.silent),
         [
-            (name, each.revision, each.bucket, list(each.orphans), list(each.items()))
+            (name, each.revision, list(each.items()))
             for name, each in catalog.services.by_name.items()
         ],
         [(s.id, s.node, s.attachment, s.ttl_ms, s.grace_ms) for s in catalog.sessions],
@@ -101,7 +100,7 @@ def test_snapshot_round_trips(count: int) -> None:
 def test_workload_fills_the_snapshots_tables() -> None:
     catalog = busy_catalog(300)
 
-    assert catalog.services.orphan_count > 0
+    assert catalog.services.silent
     assert len(catalog.sessions) > 0
     assert len(catalog.origins) > 3
     assert len(catalog.origins._bulk) > 3
@@ -116,7 +115,6 @@ def test_workload_fills_the_snapshots_tables() -> None:
     assert len(catalog.checks.instances) > 5
     assert len(catalog.checks.nodes) > 0
     assert len(catalog.nodes.entries) > 0
-    assert any(each.bucket for each in catalog.services.by_name.values())
     assert any(record.suspect and record.session for record in all_records(catalog))
     assert any(not record.session and not record.suspect for record in all_records(catalog))
 
@@ -269,19 +267,12 @@ def test_only_modified_services_are_copied() -> None:
     assert not capture._copies
 
 
-def test_orphans_are_listed_in_the_first_frame_only() -> None:
-    feed = Feed()
-    attachment = feed.attach()
-    feed.apply(*[Register(instance(f"i-{number:04d}"), "s-1") for number in range(1_500)])
-    feed.one(Expire("s-1", attachment))
-    assert feed.catalog.services.orphan_count == 1_050
+def test_large_service_spans_several_frames() -> None:
+    feed = large_feed(1, 600)
 
-    chunks = dump(feed.catalog, chunk_bytes=1)
-    frames = [msgspec.msgpack.decode(chunk[8:]) for chunk in chunks]
-    records = [frame for frame in frames if frame[0] == 2]
+    frames = [msgspec.msgpack.decode(chunk[8:]) for chunk in dump(feed.catalog, chunk_bytes=1)]
 
-    assert [len(frame[4]) for frame in records] == [1_050, 0, 0, 0, 0]
-    assert [len(frame[5]) for frame in records] == [256, 256, 256, 256, 26]
+    assert [len(frame[3]) for frame in frames if frame[0] == 2] == [256, 256, 88]
     assert state(load(dump(feed.catalog))) == state(feed.catalog)
 
 
@@ -344,17 +335,16 @@ def framed(*payloads: object) -> list[bytes]:
 
 
 RECORD = Record(instance(incarnation=1), "passing", 1, "", False, "", 1)
-HEAD = [0, "waypost catalog", 9, 1, 9, 1_000, 0, 9, 1, 1, 0, 0, False, 0, 0, 0, 0]
+HEAD = [0, "waypost catalog", 10, 1, 9, 1_000, 0, 9, 1, 1, 0, 0, False, 0, 0, 0, 0]
 KEYED = [*HEAD[:12], True, 0, 0, 0, 0]
 CHECKED = [*HEAD[:13], 1, 9, 0, 0]
 ACCESS = [19, 0, False, 0, Trust(), 0]
-RECORDS = [2, "orders", 1, None, [], [RECORD]]
-ROW = [5, [["orders", "i-1", "passing", "", []]]]
-LOST = [5, [["orders", "i-2", "passing", "", []]]]
+RECORDS = [2, "orders", 1, [RECORD]]
+ROW = [5, [["orders", "i-1", "passing", "", [], False]]]
+LOST = [5, [["orders", "i-2", "passing", "", [], False]]]
 KEYSPACE = [16, 8, 0, 3, 1, 1, 0, []]
 HOLDER = ["h-1", "mine", "n", 0, "release", 15_000, ["serfHealth"], [], 3]
 EVENT = ["e-1", "deploy", b"now", "", "", "", 1, 2]
-ORPHAN = Record(instance(incarnation=1), "passing", 1, "", True, "", 1)
 STATE = CheckState("orders", "i-1", "", Check("http", kind="manual"), "passing", "", 1, 8)
 NODE_STATE = CheckState("", "", "m-1", Check("disk", kind="manual"), "warning", "95 %", 1, 8)
 DATA = Path(__file__).parent / "data"
@@ -362,15 +352,15 @@ HELD = Record(instance(incarnation=1), "passing", 1, "", False, "s-1", 1)
 
 
 def test_format_matches_its_description() -> None:
-    head = [0, "waypost catalog", 9, 1, 9, 1_000, 2_000, 9, 1, 1, 1, 1, True, 4, 8, 7, 2]
+    head = [0, "waypost catalog", 10, 1, 9, 1_000, 2_000, 9, 1, 1, 1, 1, True, 4, 8, 7, 2]
     keyspace = [16, 8, 0, 3, 1, 1, 3, [EVENT]]
     rows = [[18, [HOLDER], [], []], [18, [], [["k", 9_000]], []], [18, [], [], [["gone/", 5]]]]
     pairs = [17, [["k", b"v", 7, 1, "h-1", 4, 6]]]
     sessions = [1, [["s-1", "n-1", 3, 10_000, 2_000]]]
     windows = [3, [["c-1", [7, 4, None, 8, 5, None, 9, 6, 4]]]]
     bulk = [4, [["c-0", 3, []], ["c-1", 7, [["invalid", "port: 0"]]], ["c-1", 8, [3, 4]]]]
-    records = [2, "orders", 4, [5, 1_000, 900], [], [HELD]]
-    checked = [5, [["orders", "i-1", "passing", "", [STATE]]]]
+    records = [2, "orders", 4, [HELD]]
+    checked = [5, [["orders", "i-1", "passing", "", [STATE], False]]]
     node_checks = [6, [["m-1", [NODE_STATE]]]]
     nodes = [7, [["m-1", "10.0.0.7", "", {}, {}, 7]]]
     revisions = [8, [["orders", 8]]]
@@ -387,7 +377,6 @@ def test_format_matches_its_description() -> None:
     assert (loaded.revision, loaded.now_ms, loaded.serial) == (9, 1_000, 9)
     assert (loaded.version, loaded.wall_ms, loaded.origins.mark) == (1, 2_000, 2)
     assert loaded.service("orders") == {"i-1": HELD}
-    assert loaded.services.by_name["orders"].bucket == Bucket(5, 1_000, 900)
     assert loaded.service_revision("orders") == 4
     assert list(loaded.keys.under("")) == [Pair("k", b"v", 7, 1, "h-1", 4, 6)]
     assert loaded.keys.revision == 8
@@ -430,7 +419,7 @@ def test_rules_of_cluster_version_1_never_change() -> None:
         apply_entry(catalog, index, batch)
         found.update(digest(without_refusal_messages(catalog)))
 
-    assert found.hexdigest() == "f399787c5cd91a18ac1732b1465911fa"
+    assert found.hexdigest() == "9b7e49d0df5f672490c4aee70c28fbd0"
 
 
 @pytest.mark.parametrize(
@@ -444,11 +433,9 @@ def test_rules_of_cluster_version_1_never_change() -> None:
         ([HEAD, RECORDS], "identities are missing"),
         ([HEAD, [*ACCESS[:-1], 1], RECORDS], "owners are missing"),
         ([HEAD, ACCESS, RECORDS], "end of its history"),
-        ([HEAD, [2, "orders", 1, None, [], []]], "its header declares"),
-        ([HEAD, [2, "orders", 1, None, [], [HELD]]], "session 's-1'"),
-        ([HEAD, [2, "orders", 1, None, ["i-1"], [RECORD]]], "orphans"),
-        ([HEAD, [2, "orders", 1, None, [], [ORPHAN]]], "not listed"),
-        ([HEAD, [2, "orders", 1, None, [], [[1, 2]]]], "cannot be decoded"),
+        ([HEAD, [2, "orders", 1, []]], "its header declares"),
+        ([HEAD, [2, "orders", 1, [HELD]]], "session 's-1'"),
+        ([HEAD, [2, "orders", 1, [[1, 2]]]], "cannot be decoded"),
         ([HEAD, [7]], "cannot be decoded"),
         (
             [CHECKED, RECORDS],
