@@ -376,7 +376,9 @@ class ServicePool:
             return TrackedEndpoint(record)
         known = endpoint.record
         if known is not record and (
-            known.instance.incarnation != record.instance.incarnation or known.site != record.site
+            known.instance.incarnation != record.instance.incarnation
+            or known.instance.host != record.instance.host
+            or known.site != record.site
         ):
             return TrackedEndpoint(record)
         endpoint.record = record

@@ -340,8 +340,8 @@ class BlockingRegistry:
             port: The port that consumers connect to.
             host: The host name or IP address that consumers connect to. Defaults to the local
                 address of the connection to the registry.
-            id: The instance id. Defaults to a generated, unique id. Registering an existing id
-                supersedes the previous registration.
+            id: The instance id. Passing an existing id supersedes the previous registration. The
+                default is derived from the machine's name and the address, once that is known.
             weight: The share of traffic relative to other instances, from 0 to 65535, for the
                 "weighted" policy. A weight of 0 drains the instance under every policy. None counts
                 as 1.
@@ -584,7 +584,7 @@ class BlockingRegistration:
     Create it with ``BlockingRegistry.register``. The instance is registered again automatically
     after a reconnect. Exiting a ``with`` block calls ``leave``.
 
-    If another process registers the same id, ``state`` becomes "superseded", and methods that
+    If another process registers a chosen id, ``state`` becomes "superseded", and methods that
     change the instance raise ``Superseded``. In a forked child they raise ``Rejected``, because the
     registration belongs to the parent.
     """

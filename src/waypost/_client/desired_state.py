@@ -13,7 +13,7 @@ takes precedence.
 Invariants:
 
 - At most one command per instance is in flight, so acknowledgments arrive in order.
-- An instance that was superseded by a newer incarnation is never registered again.
+- An instance that was superseded by a newer incarnation is never registered again under that id.
 
 This module performs no I/O and reads no clock.
 """
@@ -26,6 +26,7 @@ import msgspec
 
 from waypost._client.check import Check, checks_for
 from waypost._protocol.commands import Deregister, Outcome, Refused, Register, RegisterChecked
+from waypost._protocol.generated_ids import primary_id, secondary_id
 from waypost._protocol.wire import Holding
 from waypost.errors import (
     ERRORS_BY_CODE,
@@ -65,6 +66,8 @@ class DesiredInstance:
         "denial",
         "error",
         "has_been_sent",
+        "has_default_host",
+        "has_default_id",
         "health",
         "instance",
         "is_denial_final",
@@ -91,6 +94,8 @@ class DesiredInstance:
 
         Its incarnation number is 0 until the registry assigns a number.
         """
+        self.has_default_host = instance.host == HOST_TO_FIND
+        self.has_default_id = False
         self.short_name = ""
         """The service's name in the program, if the first connection may change its full name."""
         self.session = session
@@ -209,12 +214,13 @@ class DesiredState:
         for desired in self:
             desired.crash = desired.crash or crash
 
-    def located(self, host_for: Callable[[int], str]) -> None:
-        """Assign ``host_for(port)`` to each instance that was registered without a host."""
-        for desired in self._instances.values():
-            if desired.instance.host == HOST_TO_FIND:
-                host = host_for(desired.instance.port)
-                desired.instance = msgspec.structs.replace(desired.instance, host=host)
+    def change_id(self, desired: DesiredInstance, instance_id: str) -> None:
+        """Give an instance another id. The registry must not hold it under the current one."""
+        del self._instances[desired.key]
+        desired.instance = msgspec.structs.replace(desired.instance, id=instance_id)
+        desired.under_way = None
+        desired.acknowledged = desired.newer = 0
+        self.add(desired)
 
     def qualify_again(self, qualify: Callable[[str], str]) -> None:
         """Correct the services of the instances, none of which may have been sent yet."""
@@ -355,6 +361,8 @@ class DesiredState:
         if isinstance(due.command, Deregister) and refused.code in _GONE:
             self._end(desired, "left")
             return False
+        if refused.code == Superseded.code and self._continues_as_secondary(desired):
+            return False
         desired.error = error_of(refused)
         self._end(desired, "superseded" if refused.code == Superseded.code else "refused")
         return False
@@ -363,11 +371,21 @@ class DesiredState:
         own = desired.instance.incarnation
         if not 0 < own < desired.newer:
             return False  # Our incarnation is either unassigned or the most recent one.
+        if self._continues_as_secondary(desired):
+            return False
         desired.error = Superseded(
             f"Another process has taken over instance {desired.instance.id!r} with incarnation "
             f"{desired.newer}, which is newer than {own}. This registration has ended."
         )
         self._end(desired, "superseded")
+        return True
+
+    def _continues_as_secondary(self, desired: DesiredInstance) -> bool:
+        """Switch to a secondary id and return True, if the id that was taken over is a default."""
+        own = desired.instance
+        if not (desired.has_default_id and desired.session) or primary_id(own.id) != own.id:
+            return False
+        self.change_id(desired, secondary_id(own.id, own.incarnation))
         return True
 
     def _check(self, desired: DesiredInstance) -> None:

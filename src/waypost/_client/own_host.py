@@ -1,4 +1,4 @@
-"""Choose the host of an instance that is registered without one.
+"""Choose the host and the id of an instance that is registered without them.
 
 The local address of the connection to the registry is normally reachable by consumers. On a node's
 own machine, that address is loopback, so the node names the machine's public host instead.
@@ -6,6 +6,7 @@ own machine, that address is loopback, so the node names the machine's public ho
 
 import _socket
 import logging
+import secrets
 import socket
 from contextlib import closing, suppress
 from ipaddress import IPv6Address
@@ -13,8 +14,11 @@ from pathlib import Path
 from typing import Final, Literal
 
 from waypost._client.connection import Connection
-from waypost._client.desired_state import PLACEHOLDER_PORT
+from waypost._client.desired_state import HOST_TO_FIND, PLACEHOLDER_PORT
 from waypost._client.host_names import is_ip_address
+from waypost._protocol.generated_ids import generated_id
+from waypost._protocol.ip import is_loopback
+from waypost.model import Instance
 
 log = logging.getLogger("waypost.client")
 
@@ -32,6 +36,45 @@ _IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
 """Linux lists each address here, followed by its interface, prefix length, scope and flags."""
 _UNSTABLE: Final = 0x61
 """The flags of a temporary, deprecated or tentative address, from linux/if_addr.h."""
+
+
+def default_id(instance: Instance) -> str:
+    """Return an id that stays the same for one address on this machine.
+
+    The machine's name distinguishes a new container from the previous user of its address.
+    """
+    # Instances at one address can differ in their base path, or in their name as a Celery worker.
+    name = instance.meta.get("celery") or instance.meta.get("path", "")
+    if instance.port == PLACEHOLDER_PORT and not name:
+        return random_id(instance)
+    seed = "\0".join((socket.gethostname(), instance.host, str(instance.port), name))
+    return generated_id(instance.service, instance.port, seed.encode(errors="replace"))
+
+
+def random_id(instance: Instance) -> str:
+    """Return an id for an instance that its address does not identify."""
+    return generated_id(instance.service, instance.port, secrets.token_bytes())
+
+
+def current_host(connection: Connection, instance: Instance) -> str:
+    """Return an instance's default host, which is chosen again if the machine has lost it.
+
+    A host that still exists stays, so that a failover to another node does not move the instance.
+    """
+    if instance.host == HOST_TO_FIND:
+        return default_host(connection, instance.port)
+    if instance.host == connection.local_host or may_be_local(instance.host):
+        return instance.host
+    host = default_host(connection, instance.port)
+    if is_loopback(host):  # The machine is offline, and would never lose this address again.
+        return instance.host
+    log.warning(
+        "This machine no longer has the address %s. Registering %s at %s instead.",
+        instance.host,
+        instance.id,
+        host,
+    )
+    return host
 
 
 def default_host(connection: Connection, port: int) -> str:

@@ -6,7 +6,6 @@
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
@@ -23,13 +22,12 @@ from waypost._client.arguments import (
 from waypost._client.check import Check, checks_for
 from waypost._client.crashes import crash_of
 from waypost._client.desired_state import DesiredInstance, RegistrationState, renamed
-from waypost._client.own_host import default_host
+from waypost._client.own_host import random_id
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
 from waypost._protocol import wire
-from waypost._protocol.generated_ids import RANDOM_BYTES, generated_id
 from waypost._protocol.mcp_a2a.keys import chunks_in
-from waypost.errors import Invalid, Unavailable, WaypostError
+from waypost.errors import Invalid, Superseded, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
 
 log = logging.getLogger("waypost.client")
@@ -44,8 +42,8 @@ class Registration:
     Create it with ``Registry.register``. The instance is registered again automatically after a
     reconnect or a registry restart.
 
-    If another process registers the same id, ``state`` becomes "superseded", ``ended`` returns, and
-    methods that change the instance raise ``Superseded``.
+    If another process registers an id that you have chosen, ``state`` becomes "superseded",
+    ``ended`` returns, and methods that change the instance raise ``Superseded``.
     """
 
     def __init__(self, session: ClientSession, desired: DesiredInstance) -> None:
@@ -174,9 +172,14 @@ class Registration:
         if not self._session.registers:
             return wire.Drained(0, 0, 0, ())
         instance = self.instance
-        drained = await self._session.drain(
-            instance.service, instance.id, deadline, instance.incarnation
-        )
+        try:
+            drained = await self._session.drain(
+                instance.service, instance.id, deadline, instance.incarnation
+            )
+        except Superseded:
+            if self.instance.id == instance.id:
+                raise
+            return await self.drain(deadline)  # The instance has got a secondary id meanwhile.
         if drained.unreached:
             log.warning(
                 "Consumers on unreachable nodes (%s) could not confirm the drain of %s/%s, and may "
@@ -319,6 +322,8 @@ class RegistrationRequest:
         self._name = instance.service
         """The service's name in the program, without the default namespace."""
         instance = validate_instance(instance)
+        if id is None:
+            instance = msgspec.structs.replace(instance, id=random_id(instance))
         self._client_loop = session.client_loop
         self._checks = validate_checks(checks)
         """The health checks, or None if the caller did not specify any."""
@@ -336,8 +341,7 @@ class RegistrationRequest:
         """
         self._session = session
         self._instance = instance
-        self._host = host
-        self._id = id
+        self._has_default_id = id is None
         self._desired: DesiredInstance | None = None
         """The desired state of the instance, once it has been added to the session."""
         self._test: asyncio.Task[bool] | None = None
@@ -348,7 +352,6 @@ class RegistrationRequest:
         Consumers then see the same instance as before, even though a different process has
         registered it.
         """
-        self._id = instance_id
         self._instance = msgspec.structs.replace(
             self._instance, id=instance_id, incarnation=incarnation
         )
@@ -388,11 +391,12 @@ class RegistrationRequest:
         session = self._session
         is_reached = session.registers and await self._is_reached()
         desired = self._desired = session.begin(
-            self._completed(),
+            renamed(self._instance, session.namespace.qualify(self._name)),
             ttl_ms=self._ttl_ms,
             grace_ms=self._grace_ms,
             health=self._health,
             checks=self._checks,
+            has_default_id=self._has_default_id,
         )
         desired.is_denial_final = self._wait_s is not None
         desired.short_name = "" if session.namespace.is_certain(self._name) else self._name
@@ -430,23 +434,3 @@ class RegistrationRequest:
             )
             return False
         return True
-
-    def _completed(self) -> Instance:
-        """Return the instance with its full service name, and with a default id and host.
-
-        The default host is available only while the client is connected.
-        """
-        instance = renamed(self._instance, self._session.namespace.qualify(self._name))
-        connection = self._session.channel.connection
-        if self._host is None and connection is not None:
-            host = default_host(connection, instance.port)
-            instance = msgspec.structs.replace(instance, host=host)
-        if self._id is None:
-            made_up = made_up_id(instance.service, instance.port)
-            instance = msgspec.structs.replace(instance, id=made_up)
-        return validate_instance(instance)
-
-
-def made_up_id(service: str, port: int) -> str:
-    """Generate the default id of an instance."""
-    return generated_id(service, port, secrets.token_bytes(RANDOM_BYTES))

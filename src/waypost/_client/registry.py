@@ -190,8 +190,8 @@ class Registry:
             host: The host name or IP address that consumers connect to. Defaults to the local
                 address of the connection to the registry. On the machine of a node that serves
                 other machines, the default is that node's advertised host.
-            id: The instance id. Defaults to a generated, unique id. Registering an existing id
-                supersedes the previous registration.
+            id: The instance id. Passing an existing id supersedes the previous registration. The
+                default is derived from the machine's name and the address, once that is known.
             weight: The share of traffic relative to other instances, from 0 to 65535, for the
                 "weighted" policy. A weight of 0 drains the instance under every policy. None counts
                 as 1.

@@ -13,12 +13,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from waypost._client.backoff import Retry
 from waypost._client.channel import Channel
 from waypost._client.check import Check
 from waypost._client.connection import Connection
 from waypost._client.crashes import crash_at_exit
 from waypost._client.desired_state import (
+    HOST_TO_FIND,
     PLACEHOLDER_PORT,
     DesiredInstance,
     DesiredState,
@@ -27,7 +30,7 @@ from waypost._client.desired_state import (
 )
 from waypost._client.live_views import LiveViews
 from waypost._client.options import NOT_REGISTERED
-from waypost._client.own_host import default_host, warn_about_loopback
+from waypost._client.own_host import current_host, default_id, warn_about_loopback
 from waypost._client.request_sender import RequestSender
 from waypost._client.thread import ClientLoop
 from waypost._client.write_sender import WriteSender, Written
@@ -120,6 +123,7 @@ class ClientSession:
         grace_ms: int,
         health: Health,
         checks: tuple[Check, ...] | None = None,
+        has_default_id: bool = False,
     ) -> DesiredInstance:
         """Start registering an instance.
 
@@ -128,7 +132,9 @@ class ClientSession:
         """
         self._requests.check_open()
         desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
+        desired.has_default_id = has_default_id
         self.desired_state.add(desired)
+        self._complete(desired)
         if not self.registers:
             desired.state = "disabled"
             log.warning("%s %s", instance.service, NOT_REGISTERED)
@@ -136,6 +142,21 @@ class ClientSession:
             self._shorten_lease(ttl_ms, min(grace_ms, ttl_ms))
         self.push()
         return desired
+
+    def _complete(self, desired: DesiredInstance) -> None:
+        """Choose an instance's default host and id. Until the host is known, the id is random."""
+        instance = desired.instance
+        if desired.has_default_host and self._connection is not None and desired.state != "leaving":
+            host = current_host(self._connection, instance)
+            if host != instance.host:
+                instance = replace(instance, host=host)
+                self.desired_state.alter(desired, instance=instance)
+        # An instance that moves keeps its id, so that one write replaces the old address.
+        is_new = not (desired.has_been_sent or instance.incarnation)
+        if desired.has_default_id and is_new and instance.host != HOST_TO_FIND:
+            instance_id = default_id(instance)
+            if self.desired_state.find(instance.service, instance_id) is None:
+                self.desired_state.change_id(desired, instance_id)
 
     async def settle(self, desired: DesiredInstance, timeout_s: float | None = None) -> None:
         """Wait until the registry has acknowledged the instance's current state.
@@ -282,8 +303,10 @@ class ClientSession:
         if connection.welcome.cluster != self._cluster:
             self._cluster = connection.welcome.cluster
             self.desired_state.forgotten()
-        self.desired_state.located(partial(default_host, connection))
         self._connection = connection
+        for desired in self.desired_state:
+            if not desired.has_ended:
+                self._complete(desired)
         connection.on_moved = partial(self._moved, connection)
         connection.on_superseded = self._superseded
         self.push()
@@ -315,10 +338,11 @@ class ClientSession:
             self.push()
 
     def _superseded(self, by: wire.Holding) -> None:
-        """End the registration of an instance whose id another process has taken over."""
+        """Handle the takeover of an instance's id by another process."""
         if (desired := self.desired_state.superseded(by)) is not None:
             _log_end(desired)
             self._notify_waiters()
+        self.push()
 
     async def close(self) -> None:
         """Close the session. The registry then removes the session's instances immediately."""

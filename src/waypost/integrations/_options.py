@@ -20,7 +20,7 @@ class ServeOptions(TypedDict, total=False):
         host: The address that consumers connect to. Defaults to ``$WAYPOST_INSTANCE_HOST``, then to
             the address that the server is bound to, and then to an address of this machine that
             the registry can reach.
-        id: The instance id. Defaults to a generated, unique id.
+        id: The instance id. The default is derived from the machine's name and the address.
         weight: The share of traffic relative to other instances, for the "weighted" policy.
         zone: The availability zone of the instance. Defaults to ``$WAYPOST_ZONE``.
         version: The version that the instance runs. Defaults to ``$WAYPOST_VERSION``.

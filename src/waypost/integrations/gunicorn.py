@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import Any, Final, Unpack
 
 from waypost._client.os_threads import refuse_eventlet
-from waypost._client.registration import made_up_id
 from waypost.errors import Invalid
 from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
 from waypost.integrations._inbound.load_meter import LoadMeter
@@ -65,12 +64,12 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             places,
             key=lambda each: (each.port != options.get("port"), not each.port, each.is_private),
         )
-        if not (port := options.get("port", found.port)):
+        if not options.get("port", found.port):
             raise Invalid(
                 "Gunicorn is not listening on a TCP port. Pass the port of its proxy with port=.",
                 field="port",
             )
-        registration.details.setdefault("id", made_up_id(name, port))
+        meter.share_instance_id()
         workers = GunicornWorkers(server)
         registration.why_unable = workers.why_unable
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tests.unit.balance.records import record
 from waypost._balance import Outcome, PolicyName, ServicePool, TrackedEndpoint, affinity
-from waypost._client.registration import made_up_id
+from waypost._client.own_host import random_id
 from waypost._protocol.routing import RoutingRule
 from waypost.errors import Invalid
 from waypost.model import Record
@@ -67,7 +67,7 @@ def started_at(port: int, instance_id: str = "", service: str = "orders") -> Rec
     """Return the record of a new process, which has a default id unless an id is passed."""
     new = record("")
     instance = replace(new.instance, service=service, port=port)
-    return replace(new, instance=replace(instance, id=instance_id or made_up_id(service, port)))
+    return replace(new, instance=replace(instance, id=instance_id or random_id(instance)))
 
 
 def ports_of_keys(consumer: Consumer) -> list[int]:

@@ -241,7 +241,7 @@ async def test_session_is_reattached_after_unknown_session() -> None:
 
 async def test_superseded_registration_is_dropped_on_reconnect() -> None:
     async with scenario() as (registry, nodes):
-        first = await registry.register("orders", port=1)
+        first = await registry.register("orders", port=1, id="chosen")
         second = await registry.register("orders", port=2)
 
         def supersede(peer: Peer, frame_id: int, body: bytes) -> None:

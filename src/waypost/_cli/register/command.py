@@ -90,7 +90,7 @@ def _json_file(path: str) -> dict[str, Any]:
     help="The host that consumers connect to. [default: this machine's address as seen by the "
     "registry]",
 )
-@click.option("--id", help="The instance id. [default: generated]")
+@click.option("--id", help="The instance id. [default: derived from the machine and the address]")
 @click.option(
     "--weight", type=float, help="The instance's share of traffic relative to other instances."
 )
@@ -435,8 +435,8 @@ class _Provider:
             # exits.
             self._registration = None
             return exits.OK
-        self._load.host = instance.host
-        reporting = asyncio.create_task(self._load.report(registry, instance))
+        self._load.registration = registration
+        reporting = asyncio.create_task(self._load.report(registry, registration))
         try:
             if (error := await registration.ended()) is not None:
                 raise error

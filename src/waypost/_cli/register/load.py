@@ -60,10 +60,16 @@ class ProgramLoad:
     """
 
     def __init__(self, host: str, port: int, metrics: str) -> None:
-        self.host, self._port, self._metrics = host, port, metrics
+        self._host, self._port, self._metrics = host, port, metrics
+        self.registration: waypost.Registration | None = None
         self._last_count: float | None = None
         self._status = 0
         self._problem = ""
+
+    @property
+    def host(self) -> str:
+        """The program's host, which can change while it is registered."""
+        return self._host if self.registration is None else self.registration.instance.host
 
     async def wait_until_loaded(self) -> None:
         """Wait while the metrics have status 503, which llama.cpp sends until it has its model."""
@@ -72,7 +78,7 @@ class ProgramLoad:
                 while await self._scrape(client, is_starting=True) is None and self._status == 503:  # noqa: ASYNC110  (there is no event to wait for)
                     await asyncio.sleep(SCRAPE_S)
 
-    async def report(self, registry: waypost.Registry, instance: waypost.Instance) -> None:
+    async def report(self, registry: waypost.Registry, registration: waypost.Registration) -> None:
         """Report the load to the registry until canceled, if the program has metrics."""
         if not self._metrics:
             return
@@ -82,6 +88,7 @@ class ProgramLoad:
             while True:
                 if (count := await self._scrape(client)) is None:
                     count = max(self._last_count or 0, self._count_busy(2 * SCRAPE_S) or 0)
+                instance = registration.instance
                 latest = LoadReport(instance.service, instance.id, open=count)
                 await asyncio.sleep(SCRAPE_S)
 

@@ -55,12 +55,11 @@ The upper half of the range stays free, so that a client cannot exhaust the coun
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
-    layers = catalog.overrides.layers
-    if not layers or (key := (command.instance.service, command.instance.id)) not in layers:
+    if not catalog.overrides.layers or not (values := overrides.values_for(catalog, command)):
         return _register(catalog, command)
-    outcome = _register(catalog, overridden(command, layers[key].values))
+    outcome = _register(catalog, overridden(command, values))
     if not isinstance(outcome, Refused):
-        overrides.note_registered(catalog, key, command)
+        overrides.note_registered(catalog, command, values)
     return outcome
 
 
@@ -203,9 +202,9 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
             f"{CHECKS_MAX}). Register fewer checks, or remove some first.",
         )
     states = known_states(catalog, key, command.checks)
-    provided, layer = given, catalog.overrides.layers.get(key)
-    if layer is not None:
-        given = overridden(given, layer.values)
+    provided, values = given, overrides.values_for(catalog, given)
+    if values is not None:
+        given = overridden(given, values)
     of_node = checks.of_node(instance.node)
     health, why = worst(
         given.health, given.why, (s for s in (*states, *of_node) if not s.is_silent)
@@ -213,8 +212,8 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
     incarnation = _register(catalog, replace(given, health=health, why=why))
     if isinstance(incarnation, Refused):
         return incarnation
-    if layer is not None:
-        overrides.note_registered(catalog, key, provided)
+    if values is not None:
+        overrides.note_registered(catalog, provided, values)
     record = catalog.services.record(key)
     if record.health == "draining":
         declared = CheckedInstance("draining", record.why, states)

@@ -2,6 +2,10 @@
 
 A record always holds the combined values, so readers need not know about overrides. The model is
 the instance metadata of Nacos 2, which also outlives its instance for a short time.
+
+The weight and the maintenance of a default id are copied to its secondary ids, because their
+records lead to the same address. No quota covers a copy, so it has no metadata, and ends with its
+instance.
 """
 
 from itertools import islice, takewhile
@@ -17,6 +21,7 @@ from waypost._protocol.commands import (
     Register,
     SetHealth,
 )
+from waypost._protocol.generated_ids import is_generated, primary_id
 from waypost._protocol.overrides import is_maintenance
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog
@@ -41,6 +46,17 @@ _EXPIRED_PER_ENTRY: Final = 2_048
 
 
 def override(catalog: Catalog, command: Override) -> Outcome:
+    outcome = _override(catalog, command)
+    if not isinstance(outcome, Refused) and is_generated(command.id):
+        values = replace(command.values, meta={})
+        ids = [each for each in catalog.service(command.service) or () if "." in each]
+        for each in sorted(ids):
+            if each != command.id and primary_id(each) == command.id:
+                _override(catalog, replace(command, id=each, values=values))
+    return outcome
+
+
+def _override(catalog: Catalog, command: Override) -> Outcome:
     table, key = catalog.overrides, (command.service, command.id)
     values, layer = table.values_after(command), table.layers.get(key)
     if (size := len(pack(values))) > VALUES_BYTES_MAX:
@@ -91,9 +107,19 @@ def _provided(catalog: Catalog, record: Record) -> Register:
     return Register(record.instance, "", health, why, record.cause)
 
 
-def note_registered(catalog: Catalog, key: InstanceKey, command: Register) -> None:
+def values_for(catalog: Catalog, command: Register) -> OperatorValues | None:
+    """Return the operator's values that apply to a registration, if any."""
+    service, instance_id = key = command.instance.service, command.instance.id
+    if (layer := catalog.overrides.layers.get(key)) is not None:
+        return layer.values
+    layer = catalog.overrides.layers.get((service, primary_id(instance_id)))
+    return None if layer is None else replace(layer.values, meta={})
+
+
+def note_registered(catalog: Catalog, command: Register, values: OperatorValues) -> None:
     """Store the provider's values after an instance with an override was registered."""
-    layer = catalog.overrides.layers[key]
+    key = command.instance.service, command.instance.id
+    layer = catalog.overrides.layers.get(key) or Layer(values, None)
     own = command
     if is_maintenance(command.cause):  # The command was built from the record, not by the provider.
         own = layer.provided or Register(command.instance)
@@ -111,7 +137,9 @@ def note_health(catalog: Catalog, layer: Layer, command: SetHealth) -> Register:
 
 def note_removed(catalog: Catalog, key: InstanceKey) -> None:
     """Start the retention period of a removed instance's override, if it has one."""
-    if (layer := catalog.overrides.layers.get(key)) is not None:
+    if primary_id(key[1]) != key[1]:
+        _store(catalog, key, NO_VALUES, None)
+    elif (layer := catalog.overrides.layers.get(key)) is not None:
         _store(catalog, key, layer.values, None)
         catalog.overrides.gone[key] = catalog.now_ms
 

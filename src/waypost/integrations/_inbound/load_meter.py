@@ -16,6 +16,7 @@ that leaves after them needs no more of the body.
 import os
 from collections import Counter
 from math import log1p
+from mmap import mmap
 from time import monotonic_ns
 from typing import Final, Literal
 
@@ -25,6 +26,7 @@ from waypost._protocol.tally import OVERDUE, AttemptKey, bucket_for
 from waypost._protocol.traffic import bucket_of
 from waypost.integrations._inbound.request_kinds import RequestKind
 from waypost.model import LoadReport
+from waypost.model._limits import ID_CHARS_MAX
 
 NOTICEABLE_NS: Final = 10_000_000
 """The latency above which a hook checks whether the caller is still connected.
@@ -55,7 +57,8 @@ class LoadMeter:
 
     def __init__(self) -> None:
         self.traffic: TrafficReporter | None = None
-        self.service = self.instance_id = self.version = ""
+        self.service = self.version = ""
+        self._id: bytearray | mmap = bytearray(ID_CHARS_MAX)
         self.lane = ""
         """The lane of the instance, which also marks the requests that have no mark."""
         self.completed = self.failed = self.open = self.streams = 0
@@ -64,6 +67,18 @@ class LoadMeter:
         self._reported = 0, 0
         self.latencies_ns: list[int] = []
         """The successful calls that are not in the tally yet."""
+
+    @property
+    def instance_id(self) -> str:
+        return self._id[:].rstrip(b"\0").decode()
+
+    @instance_id.setter
+    def instance_id(self, instance_id: str) -> None:
+        self._id[:] = instance_id.encode().ljust(ID_CHARS_MAX, b"\0")
+
+    def share_instance_id(self) -> None:
+        """Let the processes that are forked from now on see each id that this process sets."""
+        self._id = mmap(-1, ID_CHARS_MAX)
 
     @property
     def has_requests(self) -> bool:

@@ -158,6 +158,7 @@ class ServerRegistration:
         self._state: ReadyState = "unregistered"
         """The registry's latest response, if this worker is the registrar."""
         self._polling: OsFuture[None] | None = None
+        self._polled_id = ""
         self._is_announced = self._is_refusal_logged = False
         self.on_look: Callable[[], object] = lambda: None
         """A callback that runs periodically while the server is serving."""
@@ -282,7 +283,6 @@ class ServerRegistration:
         client_loop_of(registry).call(partial(self._qualify, core_of(registry).namespace))
         if (meter := self._meter) is None:
             return
-        meter.instance_id = self.details.get("id", "")
         meter.version, meter.traffic = self.details["version"], core_of(registry).traffic
         if meter.traffic is not None:
             meter.traffic.report_as_provider(meter.count_successes)
@@ -388,6 +388,7 @@ class ServerRegistration:
             elif self._registration.state == "registered":
                 self._announce(registry, instance)
                 if self._polling is None and self._state != "ready":
+                    self._polled_id = instance.id
                     self._polling = client_loop_of(registry).submit(self._poll(registry, instance))
             own = SharedInstance(
                 instance.id,
@@ -396,6 +397,9 @@ class ServerRegistration:
                 supervisor_id(),
                 "refused" if refusal and self._state != "ready" else self._state,
             )
+            if self._polling is not None and self._polled_id != own.id:
+                self._polling.cancel()
+                self._polling = None
             if shared != own:
                 workers.note(shared := own)
         if shared is not None:

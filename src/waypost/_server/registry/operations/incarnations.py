@@ -9,8 +9,9 @@ before that can raise the shared counter.
 from msgspec.structs import replace
 
 from waypost._protocol.commands import Register, RegisterChecked
+from waypost._protocol.generated_ids import is_generated
 from waypost._server.catalog.instances import REQUESTED_MAX, superseded
-from waypost._server.catalog.rows import has_address_of
+from waypost._server.catalog.rows import has_address_of, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.writes.errors import unwrap
@@ -44,13 +45,16 @@ def prepare_takeover(
     service = None if given.incarnation else catalog.services.by_name.get(given.service)
     row = None if service is None else service.rows.get(given.id)
     is_same = row is None or has_address_of(row, given)
+    if row is not None and is_same and catalog.checks.instances and is_generated(given.id):
+        # A provider that has not chosen its id does not expect the checks of an earlier process.
+        is_same = unpack(row).session == register.session
     return command if is_same else without_old_checks(catalog, command)
 
 
 def without_old_checks(
     catalog: Catalog, command: Register | RegisterChecked
 ) -> Register | RegisterChecked:
-    """Return a command that also replaces the checks of an instance whose address has changed."""
+    """Return a command that also replaces the checks of an instance's previous process."""
     if isinstance(command, Register):
         given = command.instance
         if catalog.checks.own((given.service, given.id)):

@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from waypost._protocol.generated_ids import primary_id, secondary_id
 from waypost._protocol.offers import Candidate, Offers, candidate_of
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import InstanceCounts
@@ -26,6 +27,7 @@ _UNKNOWN_ZONE: Final = "\1"
 """The zone of calls that may have gone to any of several zones. No real zone has this name."""
 
 _Process = tuple[InstanceId, int]
+"""The primary id and the incarnation, which a process keeps if it gets a secondary id."""
 
 
 class _Member(NamedTuple):
@@ -112,7 +114,7 @@ class Restarts:
     def note_crash(self, last: Record) -> None:
         """Count a crash that a provider has reported, even if no fleet has listed the instance."""
         if self._includes(last.instance.version):
-            process = last.instance.id, last.instance.incarnation
+            process = primary_id(last.instance.id), last.instance.incarnation
             # An instance that has failed its checks is already counted.
             self.count += last.health != "critical" or process in self._healthy
             self._healthy.discard(process)
@@ -122,7 +124,7 @@ class Restarts:
     def observe(self, fleet: Fleet, now_ms: int) -> list[InstanceId]:
         """Take note of the current instances, and return those that have just started."""
         healthy = {
-            (name, each.incarnation)
+            (primary_id(name), each.incarnation)
             for name, each in fleet.members.items()
             if self._includes(each.version) and each.is_usable and not each.is_suspect
         }
@@ -130,7 +132,7 @@ class Restarts:
         healthy -= self._crashed
         missing = {process: at_ms for process, at_ms in self._missing.items() if at_ms > now_ms}
         for process in self._healthy - healthy:
-            member = fleet.members.get(process[0])
+            member = fleet.members.get(secondary_id(*process)) or fleet.members.get(process[0])
             if member is not None and member.is_critical:
                 self.count += 1
             else:
