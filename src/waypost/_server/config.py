@@ -74,6 +74,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     mcp_a2a_domain: str = ""
     """The domain under which the MCP and A2A API publishes its entries."""
     silent_hold_ms: int = HOLD_MS
+    """How long a silent instance is kept if its service cannot do without it."""
     keys_bytes_max: int = KEYS_BYTES_MAX
     """The maximum total size of the key-value store."""
     limits: Limits = msgspec.field(default_factory=Limits)

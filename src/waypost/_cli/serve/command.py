@@ -179,6 +179,14 @@ def _address_text(text: str) -> str:
     show_default=True,
     help="The time between backups.",
 )
+@click.option(
+    "--silent-hold",
+    type=duration,
+    default="1h",
+    show_default=True,
+    help="How long to keep a silent instance that its service cannot do without. Use the same "
+    "value on every node.",
+)
 @with_options(*API_OPTIONS, *ETCD_OPTIONS)
 @click.option(
     "--accept-data-loss",
@@ -221,6 +229,7 @@ def serve(
     """
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
     backup_dir, backup_every_s = others.pop("backup_dir"), others.pop("backup_every")
+    silent_hold_ms = round(others.pop("silent_hold") * 1000)
     access = etcd_settings(is_member=bool(data_dir), **etcd)
     apis = api_arguments(**others)
     options = click.get_current_context().params
@@ -263,6 +272,7 @@ def serve(
         http_port=http_port,
         backup_dir=backup_dir,
         backup_every_s=backup_every_s,
+        silent_hold_ms=silent_hold_ms,
         **apis,
     )
     return _serve(config, is_insecure=insecure)
