@@ -66,25 +66,25 @@ groups:
         annotations: {summary: "A listener or background task of {{ $labels.instance }} is not running.", runbook: "docs/how-to/runbook.md#waypostcomponentdown"}
       # The next three rules use a metric with a service label, so that each alert can be routed to the service's owner.
       - alert: WaypostServiceDown
-        # A node that is cut off has an outdated catalog. During a pause, consumers still call the suspect instances.
-        expr: >-
-          max by (job, service) (waypost_service_pickable unless on (job, instance) waypost_hears_majority == 0) == 0
-          unless on (job, service) (
-            waypost_service_instances{health="suspect"} > 0 and on (job) waypost_problems{kind="EvictionPaused"} > 0
-          )
+        # A node that is cut off has an outdated catalog.
+        expr: max by (job, service) (waypost_service_pickable unless on (job, instance) waypost_hears_majority == 0) == 0
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.service }} has no usable instance.", runbook: "docs/how-to/runbook.md#waypostservicedown"}
       - alert: WaypostServiceDegraded
         # A deployment may replace the instances one by one, which should not raise an alert.
+        # An instance stays suspect for this long if its service cannot do without it.
         expr: >-
           max by (job, service) (
-            (waypost_service_pickable > 0) < waypost_service_min_instances
+            (
+              (waypost_service_pickable > 0) < waypost_service_min_instances
+              or waypost_service_pickable > 0 and ignoring (health) waypost_service_instances{health="suspect"} > 0
+            )
             unless on (job, instance) waypost_hears_majority == 0
           )
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.service }} has fewer usable instances than its declared minimum.", runbook: "docs/how-to/runbook.md#waypostservicedegraded"}
+        annotations: {summary: "{{ $labels.service }} has suspect instances, or fewer usable ones than its declared minimum.", runbook: "docs/how-to/runbook.md#waypostservicedegraded"}
       - alert: WaypostCallsFailing
         expr: max by (job, service) (waypost_traffic_calls_failing) > 0
         for: 30s
@@ -113,12 +113,7 @@ groups:
       - alert: WaypostLeasesExpiring
         expr: max by (job) (waypost_problems{kind="LeasesExpiring"}) > 0
         labels: {severity: warning}
-        annotations: {summary: "Unusually many leases expired in 15 minutes.", runbook: "docs/how-to/runbook.md#waypostleasesexpiring"}
-      - alert: WaypostEvictionPaused
-        expr: max by (job) (waypost_problems{kind="EvictionPaused"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations: {summary: "Many providers fell silent together. Their eviction is paused for up to 5 minutes.", runbook: "docs/how-to/runbook.md#waypostevictionpaused"}
+        annotations: {summary: "Unusually many instances were evicted in 15 minutes.", runbook: "docs/how-to/runbook.md#waypostleasesexpiring"}
       # This rule ignores agents that have been down for long, because their machines were probably retired.
       - alert: WaypostAgentDown
         expr: max by (job) (waypost_agents{state="silent"}) > 0

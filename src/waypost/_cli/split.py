@@ -149,8 +149,8 @@ def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
     for version in wanted:
         if version in usable and not healthy[version]:
             warn(
-                f"Version {version!r} has only suspect instances, which keep its share while they "
-                "respond. Check their connection to the registry."
+                f"Version {version!r} has only suspect instances, which keep its share until "
+                "they are evicted. Check their connection to the registry."
             )
     if unserved := [version for version in wanted if version not in usable]:
         effect = "The other versions receive that share"

@@ -32,7 +32,6 @@ KINDS: Final = (
     "RolloutStuck",
     "InstancesUnused",
     "LeasesExpiring",
-    "EvictionPaused",
     "AgentDown",
     "BackupOverdue",
     "CredentialEnding",

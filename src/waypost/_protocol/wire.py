@@ -800,8 +800,6 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The state of the link to each remote site."""
     builds: dict[str, Build] = {}
     """The build of this node and of each node that it is in contact with, by name."""
-    eviction_paused: int = 0
-    """The number of instances that stay registered because many providers fell silent together."""
 
 
 ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "switch", "upgrade"]

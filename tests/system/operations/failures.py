@@ -386,22 +386,11 @@ def deploy_beside_a_forgotten_split(lab: Lab) -> Iterator[NodeProcess]:
 def abandon_leases(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
     for number in range(25):
-        for name in "abc":  # These keep the service up, and keep eviction from being paused.
+        for name in "abc":  # These replace the silent instance.
             lab.register(node, f"s{number}", name)
         lab.register(node, f"s{number}", ttl=0.5)
     yield node
     restart(node)  # The problem would otherwise last for 15 minutes.
-
-
-@causes("EvictionPaused", "error")
-def silence_most_providers(lab: Lab) -> Iterator[NodeProcess]:
-    node = lab.single()
-    lab.register(node, "orders", "permanent")
-    for name in "abc":
-        lab.register(node, "orders", name, ttl=2)
-    yield node
-    for name in "abc":
-        lab.request(node, "DELETE", f"/api/v1/services/orders/instances/{name}")
 
 
 @causes("AgentDown", "error")

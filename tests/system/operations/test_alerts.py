@@ -150,20 +150,16 @@ def test_harm_to_consumers_raises_an_alert_within_a_minute(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("suspects", "paused", "expected"),
-    [
-        (2, 1, ["EvictionPaused"]),
-        (0, 1, ["EvictionPaused", "ServiceDown"]),
-        (2, 0, ["ServiceDown"]),
-    ],
+    ("heard", "suspects", "expected"),
+    [(0, 2, ["ServiceDown"]), (1, 2, ["ServiceDegraded"]), (1, 0, [])],
 )
-def test_service_is_down_unless_a_pause_keeps_its_instances(
-    suspects: int, paused: int, expected: list[str], tmp_path: Path
+def test_kept_instances_raise_an_alert(
+    heard: int, suspects: int, expected: list[str], tmp_path: Path
 ) -> None:
+    labels = 'job="waypost",instance="a",service="orders"'
     series = {
-        'waypost_service_pickable{job="waypost",instance="a",service="orders"}': 0,
-        'waypost_service_instances{job="waypost",service="orders",health="suspect"}': suspects,
-        'waypost_problems{job="waypost",instance="b",kind="EvictionPaused"}': paused,
+        f"waypost_service_pickable{{{labels}}}": heard,
+        f'waypost_service_instances{{{labels},health="suspect"}}': suspects,
         # A node that is cut off still lists the instances.
         'waypost_service_pickable{job="waypost",instance="c",service="orders"}': 2,
         'waypost_hears_majority{job="waypost",instance="c"}': 0,

@@ -513,7 +513,7 @@ def run_command_of_systemd_unit(m: GuideMachines) -> None:
 SCENARIOS["alerts"].append(SCENARIOS["scripted"][0])
 
 
-@procedure("alerts", "WaypostEvictionPaused")
+@procedure("alerts", "Suspect instances")
 def restore_route_of_providers(m: GuideMachines) -> None:
     def suspects() -> dict[str, bool]:
         instances = m.call("a", "resolve", "orders", "--health", "any").json["instances"]
@@ -522,28 +522,27 @@ def restore_route_of_providers(m: GuideMachines) -> None:
     def history() -> str:
         return m.run("c", "waypost history --since 5m").out
 
-    def is_paused() -> list[bool]:
-        return ["EvictionPaused" in m.problems(name) for name in "abc"]
+    def is_reported() -> list[bool]:
+        return ["suspect" in m.call(name, "status").out for name in "abc"]
 
     providers = "p1", "p2", "p3"
     with contextlib.ExitStack() as stack:
-        for name in providers:
-            options = ("--id", name, "--host", m.hosts["d"], "--port", "80", "--ttl", "3")
+        for port, name in enumerate(providers, 80):
+            options = ("--id", name, "--host", m.hosts["d"], "--port", str(port), "--ttl", "3")
             stack.enter_context(m.launch("d", "register", "orders", *options, server=m.service))
         poll_until(lambda: len(suspects()) == len(providers), "the providers are registered")
         m.network.unplug("d")
-        poll_until(lambda: all(is_paused()), "all nodes pause eviction")
-        assert re.search(r"at most \d+ more seconds", m.run("b", "waypost status", code=5).out)
+        poll_until(lambda: all(is_reported()), "all nodes report the silence")
         poll_until(
-            lambda: history().count("eviction is paused") >= len(providers),
-            "the history records the pause",
+            lambda: history().count('"heard_ms"') >= len(providers),
+            "the history records the silence",
         )
         poll_until(
             lambda: suspects() == dict.fromkeys(providers, True), "all providers are suspects"
         )
 
         m.network.plug("d")
-        poll_until(lambda: not any(is_paused()), "no node pauses eviction")
+        poll_until(lambda: not any(is_reported()), "no node reports a silence")
         poll_until(
             lambda: suspects() == dict.fromkeys(providers, False), "no provider is a suspect"
         )
@@ -551,12 +550,12 @@ def restore_route_of_providers(m: GuideMachines) -> None:
 
         m.network.unplug("d")  # This time, the machine is gone for good.
         poll_until(
-            lambda: all(is_paused()) and suspects() == dict.fromkeys(providers, True),
-            "eviction is paused for all providers",
+            lambda: all(is_reported()) and suspects() == dict.fromkeys(providers, True),
+            "all providers are silent",
         )
     for name in providers:
         assert m.call("b", "deregister", "orders", name).code == 0
-    poll_until(lambda: not any(is_paused()), "no node pauses eviction")
+    poll_until(lambda: not any(is_reported()), "no node reports a silence")
     assert not suspects()
     m.network.plug("d")
 

@@ -129,14 +129,7 @@ GROUPS: Final = {
         Definition(
             "waypost_services_unlisted", "gauge", "Services omitted from the per-service metrics."
         ),
-        Definition(
-            "waypost_suspects", "gauge", "Instances whose removal is delayed by the eviction guard."
-        ),
-        Definition(
-            "waypost_eviction_paused",
-            "gauge",
-            "Instances that stay registered because many providers fell silent together.",
-        ),
+        Definition("waypost_suspects", "gauge", "Instances that are silent, but not evicted."),
         Definition(
             "waypost_agents",
             "gauge",
@@ -145,7 +138,9 @@ GROUPS: Final = {
         ),
         Definition("waypost_sessions", "gauge", "Sessions that this node owns."),
         Definition(
-            "waypost_leases_expired_total", "counter", "Sessions that this node has expired."
+            "waypost_leases_expired_total",
+            "counter",
+            "Silent or dead instances that this node has evicted.",
         ),
         Definition("waypost_keys", "gauge", "Keys in the key-value store."),
         Definition(

@@ -51,7 +51,6 @@ def status_of(
         age_ms=node.age_ms,
         unready_reason=unready_reason,
         problems=problems,
-        eviction_paused=len(node.catalog.services.silent),
         mode=node.catalog.mode,
         wall_ms=node.wall_ms(),
         https_port=https_port,

@@ -67,9 +67,7 @@ class AgentSurvey:
             if is_live_agent(session := agent_session(states)):
                 up += 1
             elif session is not None:
-                is_recent = (
-                    session is not None and session.is_silent
-                ) or now_ms - session.since_ms < SILENT_MS
+                is_recent = now_ms - session.since_ms < SILENT_MS
                 (silent if is_recent else gone).append(session.node)
             yield
         self._up, self._silent, self._gone = up, sorted(silent), sorted(gone)

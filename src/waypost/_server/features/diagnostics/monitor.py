@@ -16,6 +16,7 @@ from waypost._protocol.identities import ANYONE
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.traffic import sources_text
 from waypost._server.catalog.crashes import is_drained
+from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.agents import AgentSurvey
@@ -29,16 +30,16 @@ from waypost._server.transport.fd_limits import files_max
 from waypost.model import Record, Revision, ServiceName, is_lane, is_pickable, is_resolvable
 
 WINDOW_NS: Final = 15 * 60 * 1_000_000_000
-"""How long elections, expired leases and slow syncs are counted.
+"""How long elections, evictions and slow syncs are counted.
 
 The window is long enough for an alert to reach an operator before the problem disappears.
 """
 ELECTIONS_MAX: Final = 5
 """The tolerated number of leader changes per window. It allows a rolling restart of five nodes."""
 EXPIRED_MIN: Final = 20
-"""The tolerated number of expired leases per window in a small registry, where crashes are rare."""
+"""The tolerated number of evictions per window in a small registry, where crashes are rare."""
 EXPIRED_SHARE: Final = 10
-"""A larger registry tolerates the expiry of one in this many sessions per window."""
+"""A larger registry tolerates the eviction of one in this many instances per window."""
 SLOW_SYNC_S: Final = 0.05
 """The median sync time above which a disk is slow. This is a third of the election timeout."""
 SYNCS_MIN: Final = 5
@@ -56,8 +57,8 @@ _SCAN_PAUSE_TICKS: Final = 10
 _SURVEY_NS: Final = 1_000_000_000
 """The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
 
-_State = Literal["lost", "suspect", "out of use", "too few"]
-"""The reason why a service has no healthy instance, or fewer than its declared minimum."""
+_State = Literal["lost", "suspect", "out of use", "too few", "partly silent"]
+"""The reason why a service has no healthy instance, or not enough of them."""
 _MESSAGES: Final[dict[_State | Cause, str]] = {
     "crashed": (
         "There is no instance of {}, because the last one has crashed or expired. Run "
@@ -87,8 +88,13 @@ _MESSAGES: Final[dict[_State | Cause, str]] = {
         "There are fewer usable instances of {} than the configuration declares. Start more, or "
         "run 'waypost describe NAME' to see why."
     ),
+    "partly silent": (
+        "Most instances of {}, or of its main version, are suspect. Run 'waypost describe NAME' "
+        "to see why the registry does not hear from them."
+    ),
 }
-_ERRORS: Final = ("crashed", "declared", "lost")
+_DEGRADED: Final = ("too few", "partly silent")
+_ERRORS: Final = ("crashed", "declared", "lost", "suspect")
 """The states that are errors. A called service is not, because any client can invent a name."""
 
 
@@ -147,10 +153,10 @@ class Monitor:
 
     def _check_leases(self) -> Iterator[NodeProblem]:
         count = self._expired.update(self._node.clock())
-        if count > max(EXPIRED_MIN, len(self._node.sessions) // EXPIRED_SHARE):
+        if count > max(EXPIRED_MIN, self._node.catalog.services.instance_count // EXPIRED_SHARE):
             message = (
-                f"{count} leases expired in 15 minutes. Run 'waypost history --since 15m' to see "
-                "which providers are affected."
+                f"{count} instances were evicted in 15 minutes. Run 'waypost history --since 15m' "
+                "to see which providers are affected."
             )
             yield NodeProblem("LeasesExpiring", "warning", message)
 
@@ -169,7 +175,7 @@ class Monitor:
         states: dict[ServiceName, _State | Cause] = {**self._down, **self._missing.causes()}
         for state, message in _MESSAGES.items():
             if names := sorted(name for name in states if states[name] == state and shows(name)):
-                kind = "ServiceDegraded" if state == "too few" else "ServiceDown"
+                kind = "ServiceDegraded" if state in _DEGRADED else "ServiceDown"
                 severity: Severity = "error" if state in _ERRORS else "warning"
                 yield NodeProblem(kind, severity, message.format(listed(names)), state)
 
@@ -229,7 +235,7 @@ class Monitor:
                     self._down.pop(name, None)
                 else:
                     self._down[name] = state
-                if state in (None, "suspect", "too few") and name not in self._changed:
+                if state in (None, "suspect", *_DEGRADED) and name not in self._changed:
                     self._evicted_from.discard(name)
                 yield False
             yield from repeat(True, _SCAN_PAUSE_TICKS)
@@ -242,7 +248,7 @@ class Monitor:
         for record in self._node.catalog.records(name):
             healthy += is_pickable(record)
             if healthy and (declared is None or healthy >= declared.min_instances):
-                return None
+                return "partly silent" if (yield from self._needs_silent(name)) else None
             if is_resolvable(record) or state == "suspect":
                 state = "suspect"
             elif has_expired or self._has_failed(record):
@@ -251,6 +257,22 @@ class Monitor:
                 state = state or "out of use"
             yield False
         return "too few" if healthy else state
+
+    def _needs_silent(self, name: ServiceName) -> Generator[bool, None, bool]:
+        """Return True if a service has a silent instance that its heard ones cannot replace."""
+        catalog = self._node.catalog
+        if not catalog.services.silent:
+            return False
+        census, silent_by_version = Census(catalog.routing(name)), dict[str, Record]()
+        for record in catalog.records(name):
+            census.add(record)
+            if record.suspect and is_resolvable(record):
+                silent_by_version[record.instance.version] = record
+            yield False
+        return not all(
+            census.is_half_heard(each) or census.has_heard_larger_share(each)
+            for each in silent_by_version.values()
+        )
 
     def _has_failed(self, record: Record) -> bool:
         if record.health != "critical" or is_drained(record):

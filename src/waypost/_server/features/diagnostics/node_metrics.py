@@ -41,7 +41,6 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
         metric("waypost_services", status.services),
         metric("waypost_instances", status.instances),
         metric("waypost_suspects", len(catalog.services.silent)),
-        metric("waypost_eviction_paused", status.eviction_paused),
         metric("waypost_sessions", status.sessions),
         metric("waypost_connections", status.connections),
         metric("waypost_watchers", status.watchers),

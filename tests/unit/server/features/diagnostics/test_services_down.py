@@ -15,7 +15,8 @@ from waypost.model import Health, Instance
 LOST = "error", "There is no usable instance of web, because the instances have expired"
 CRASHED = "error", "There is no instance of web, because the last one has crashed"
 OUT_OF_USE = "warning", "There is no usable instance of web, because the instances are starting"
-SUSPECT = "warning", "Only suspect instances of web are left"
+SUSPECT = "error", "Only suspect instances of web are left"
+PARTLY_SILENT = "warning", "Most instances of web, or of its main version, are suspect"
 
 
 @pytest.fixture
@@ -33,7 +34,7 @@ async def expect(server: LocalServer, *expected: tuple[str, str]) -> None:
     await wait_until(scanned.is_set, "the node has scanned the services")
     server.node.on_tick.remove(scanned.set)
 
-    problems = [each for each in server.node.problems.current() if each.kind == "ServiceDown"]
+    problems = [each for each in server.node.problems.current() if each.kind.startswith("Service")]
     assert [each.severity for each in problems] == [severity for severity, _ in expected]
     for problem, (_, text) in zip(problems, expected, strict=True):
         assert problem.message.startswith(text)
@@ -85,11 +86,28 @@ async def test_drained_instance_does_not_hide_an_expiry(server: LocalServer) -> 
     await expect(server, OUT_OF_USE)
 
 
-async def test_suspect_instance_is_usable(server: LocalServer) -> None:
+async def test_service_without_a_heard_instance_is_down(server: LocalServer) -> None:
     await server.register("web", "a", health="critical")
     await fall_silent(server, Suspect)
     await server.register("web", "z", health="critical")
     await expect(server, SUSPECT)
+    assert 'waypost_service_pickable{service="web"} 0' in (await server.request("/metrics")).text
+
+
+@pytest.mark.parametrize(
+    ("heard", "silent", "is_degraded"),
+    [("1", "1", False), ("1", "11", True), ("22", "1", True), ("1", "22", False)],
+)
+async def test_service_that_needs_silent_instances_is_degraded(
+    server: LocalServer, heard: str, silent: str, is_degraded: bool
+) -> None:
+    await server.request("/api/v1/splits/web", method="PUT", json={"shares": {"1": 95, "2": 5}})
+    for port, version in enumerate(heard + silent, 1):
+        instance = Instance("web", str(port), "web.invalid", port, version=version)
+        await server.registry.register(instance, ttl_ms=600_000 if port > len(heard) else 0)
+    sessions = server.node.catalog.sessions
+    await server.registry.write([Suspect(each.id, each.attachment) for each in sessions])
+    await expect(server, *[PARTLY_SILENT] * is_degraded)
 
 
 @pytest.mark.parametrize(
