@@ -103,7 +103,8 @@ def rows_of(
             continue
         now = change.instance
         before, last[now.service, now.id] = last.get((now.service, now.id), now), now
-        whys = [now.why] if now.why else []
+        why = now.why if change.kind == "down" else output.reason_text(now)
+        whys = [why] if why else []
         if change.kind == "up":
             whys.insert(0, f"registered at {join_host_port(now.host, now.port)}")
         elif change.kind == "changed":

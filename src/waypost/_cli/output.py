@@ -17,7 +17,7 @@ from waypost._cli.terminal import visible, visible_json
 from waypost._protocol.diagnostics import ServiceState
 from waypost._protocol.health_checks import CheckState, CheckStatus
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.json_views import instance_view
+from waypost._protocol.json_views import SILENCE_TEXTS, InstanceView, instance_view
 from waypost._protocol.problems import NodeProblem
 from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, InstanceKey, Record, Role
 
@@ -181,6 +181,14 @@ def styled(text: str, style: str) -> "Text":
     return Text(visible(text), style)
 
 
+def reason_text(view: InstanceView) -> str:
+    """Describe the silence of a registered instance, and the reason for its health."""
+    if view.silence is msgspec.UNSET or view.heard_ms is msgspec.UNSET:
+        return view.why
+    silence = f"{SILENCE_TEXTS[view.silence]}, silent since {time_text(view.heard_ms)}"
+    return f"{silence}; {view.why}" if view.why else silence
+
+
 def health_text(record: Record) -> "Text":
     """Return an instance's health as colored text, adding "(suspect)" for a suspect instance."""
     text = status_text(record.health)
@@ -263,7 +271,7 @@ def _instance_row(record: Record, roles: Mapping[InstanceKey, Role]) -> "list[st
         " ".join(
             f"{key}={value}" for key, value in view.meta.items() if key not in (SITE_KEY, AS_OF_KEY)
         ),
-        view.why,
+        reason_text(view),
     ]
 
 

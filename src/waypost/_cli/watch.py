@@ -193,6 +193,7 @@ class ChangeTable:
     def change(self, watch: "waypost.Watch", changes: Sequence[WatchEvent], state: State) -> None:  # noqa: ARG002
         for change in changes:
             record = change.record
+            why = record.why if change.kind == "down" else output.reason_text(instance_view(record))
             output.print_line(
                 output.styled(time.strftime("%H:%M:%S"), "dim"),
                 output.styled(*_MARKS[change.kind]),
@@ -200,7 +201,7 @@ class ChangeTable:
                 join_host_port(record.instance.host, record.instance.port),
                 "" if change.kind == "down" else output.health_text(record),
                 "" if change.kind == "down" else change.role,
-                output.styled(record.why, "dim"),
+                output.styled(why, "dim"),
             )
 
 

@@ -1,7 +1,7 @@
 """The JSON representations used by the HTTP API and the command line.
 
-Unlike in the wire format, fields are identified by name. Every instance field except ``site`` and
-``role`` is always present.
+Unlike in the wire format, fields are identified by name. An instance field is always present,
+unless its description says otherwise.
 """
 
 from typing import Final
@@ -9,6 +9,14 @@ from typing import Final
 import msgspec
 
 from waypost.model import SITE_KEY, Cause, Health, InstanceId, Record, Revision, Role
+
+SILENCE_TEXTS: Final = {
+    "session": "connection lost or lease expired",
+    "ttl": "TTL check expired",
+    "check": "agent silent or check cannot connect",
+    "restore": "restored from a backup",
+}
+"""A description of each ``Silence.source`` for people."""
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):
@@ -56,11 +64,15 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     """The site that the instance belongs to. Omitted for local instances."""
     role: Role | msgspec.UnsetType = msgspec.UNSET
     """Only in a watch: whether the instance gets calls, would if others failed, or cannot."""
+    silence: str | msgspec.UnsetType = msgspec.UNSET
+    """Only if suspect: the cause, which is ``session``, ``ttl``, ``check`` or ``restore``."""
+    heard_ms: int | msgspec.UnsetType = msgspec.UNSET
+    """Only if suspect: the time at which the silence began, as Unix time in milliseconds."""
 
 
 def instance_view(record: Record, role: Role | msgspec.UnsetType = msgspec.UNSET) -> InstanceView:
     """Convert a record to its JSON representation."""
-    instance = record.instance
+    instance, silence = record.instance, record.silence
     return InstanceView(
         id=instance.id,
         service=instance.shown_service,
@@ -83,7 +95,14 @@ def instance_view(record: Record, role: Role | msgspec.UnsetType = msgspec.UNSET
         cause=record.cause or msgspec.UNSET,
         site=instance.meta.get(SITE_KEY, msgspec.UNSET),
         role=role,
+        silence=silence.source if silence else msgspec.UNSET,
+        heard_ms=silence.heard_ms if silence else msgspec.UNSET,
     )
+
+
+def reason_of(record: Record) -> str:
+    """Describe why a registered instance is suspect, or else why it has its health."""
+    return SILENCE_TEXTS[record.silence.source] if record.silence else record.why
 
 
 AUDIT_GAPS: Final = "discard-lines"

@@ -130,7 +130,7 @@ def test_tutorial_loses_no_order(shop: Path, terminal: Shell) -> None:
     assert [json.loads(text)["cents"] for text in orders] == [450, 225]
     assert '"label":"passed"' in output["waypost rollout status catalog --wait"]
     assert '"label":"passed"' in output[f"waypost rollout payments --to 2.1 {PLAN}"]
-    assert "connection lost" in output["waypost history catalog"]
+    assert '"silence":"session"' in output["waypost history catalog"]
     assert re.search(r"Orders: \d{3,} placed, 0 failed", output["shop status"])
     assert "receipts-1" in output["shop status"]
     assert "Receipt for order" in (shop / "receipts-1.log").read_text()

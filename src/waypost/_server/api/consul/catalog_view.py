@@ -23,6 +23,7 @@ from typing import Any, Final
 from waypost._protocol.facts import added_tags, equivalent_weight, to_consul, whole_weight
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.json_views import reason_of
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.offers import Offers
 from waypost._protocol.overrides import WHY_OPERATOR, is_maintenance
@@ -435,11 +436,7 @@ class CatalogView:
         is_doubted = record.suspect or instance.weight == 0
         if is_doubted and not self._is_fallback(record):
             status = "critical"
-            why = record.why or (
-                "The instance's weight is 0."
-                if instance.weight == 0
-                else "The instance may be down."
-            )
+            why = reason_of(record) or "The instance's weight is 0."
         if status == "passing" and not shows_passing:
             return None
         service_id = service_id_of(instance)

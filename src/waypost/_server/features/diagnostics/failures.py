@@ -5,6 +5,7 @@ from typing import Final
 
 from waypost._protocol.diagnostics import Failure, ServiceHealth
 from waypost._protocol.health_checks import SEVERITIES
+from waypost._protocol.json_views import reason_of
 from waypost._server.catalog.state import Crash
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import cooperatively
@@ -48,4 +49,4 @@ async def failures_of(
             states = (*checks.own((service, instance.id)), *checks.of_node(instance.node))
             worst = max(states, key=lambda state: SEVERITIES[state.status], default=None)
             output = worst.output if worst and worst.status != "passing" else ""
-            yield Failure(instance.id, record.why, output[:OUTPUT_CHARS_MAX])
+            yield Failure(instance.id, reason_of(record), output[:OUTPUT_CHARS_MAX])

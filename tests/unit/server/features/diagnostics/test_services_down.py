@@ -3,11 +3,14 @@
 import asyncio
 from collections.abc import AsyncIterator
 
+import msgspec
 import pytest
 
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
+from waypost._cli.history import rows_of
 from waypost._protocol.commands import Deregister, Expire, PutCheck, Suspect
+from waypost._protocol.diagnostics import PastChanges
 from waypost._protocol.health_checks import Check
 from waypost._server.features.diagnostics import monitor
 from waypost.model import Health, Instance
@@ -92,6 +95,19 @@ async def test_service_without_a_heard_instance_is_down(server: LocalServer) -> 
     await server.register("web", "z", health="critical")
     await expect(server, SUSPECT)
     assert 'waypost_service_pickable{service="web"} 0' in (await server.request("/metrics")).text
+
+
+async def test_history_explains_a_silence_and_its_eviction(server: LocalServer) -> None:
+    await server.register("web", "heard")
+    await server.registry.register(Instance("web", "silent", "web.invalid", 1), ttl_ms=500)
+    await wait_until(lambda: server.node.liveness.expired, "the instance is evicted")
+
+    page = msgspec.json.decode((await server.request("/api/v1/history")).text, type=PastChanges)
+    lost, suspect, *_ = page.changes
+    assert (suspect.event, suspect.instance.silence, lost.event) == ("suspect", "session", "lost")
+    first, second = (str(row[3]) for row in rows_of([suspect, lost], with_service=False))
+    assert first.startswith("connection lost or lease expired, silent since ")
+    assert second.endswith("as many heard instances as silent ones.")
 
 
 @pytest.mark.parametrize(

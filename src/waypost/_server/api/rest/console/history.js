@@ -2,7 +2,7 @@
 
 import { get, namespace, NO_NAMESPACE } from "./api.js";
 import { h } from "./dom.js";
-import { addressOf, badge, cursorPager, field, instanceLink, paged, serviceLink, stateBadge, table, time } from "./parts.js";
+import { addressOf, badge, cursorPager, field, instanceLink, paged, reasonOf, serviceLink, stateBadge, table, time } from "./parts.js";
 import { phaseOf, splitText, witnessTexts } from "./split.js";
 import { stateWord, t } from "./words.js";
 
@@ -92,5 +92,5 @@ function reasons({ kind, instance }, before) {
   );
   const version = instance.version && t(` with version ${instance.version}`, `，版本 ${instance.version}`);
   const what = kind === "up" ? [`${t("registered at", "注册于")} ${addressOf(instance)}${version}`] : differences;
-  return [...what, instance.why].filter(Boolean).join("; ");
+  return [...what, kind === "down" ? instance.why : reasonOf(instance)].filter(Boolean).join("; ");
 }

@@ -12,6 +12,18 @@ export const badge = (state, count = "") => h(`span.badge.${state}`, `${count} $
 /** Like `badge`, for the state of an instance. It has no color in a lane, where a failure harms no user. */
 export const stateBadge = (state, service) => (splitLane(service)[1] ? h("span.badge.lane", stateWord(state)) : badge(state));
 export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.health);
+/** Describes the silence of a registered instance, and the reason for its health. */
+export function reasonOf({ silence, heard_ms, why }) {
+  if (!silence) return why;
+  const cause = {
+    session: t("connection lost or lease expired", "连接断开或租约过期"),
+    ttl: t("TTL check expired", "TTL 检查已过期"),
+    check: t("agent silent or check cannot connect", "agent 失联或检查无法连接"),
+    restore: t("restored from a backup", "从备份恢复"),
+  }[silence];
+  const since = timeText(heard_ms);
+  return [t(`${cause}, silent since ${since}`, `${cause}，自 ${since} 起失联`), why].filter(Boolean).join("; ");
+}
 // Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
 export function toneOf({ state, pickable, min_instances, by_health: counts, traffic }) {
   if (state === "absent") return "soft";

@@ -13,6 +13,7 @@ import {
   filters,
   instanceLink,
   paged,
+  reasonOf,
   shortageText,
   stateBadge,
   stateOf,
@@ -105,7 +106,7 @@ function laneCard(lanes) {
       instanceLink(each),
       " ",
       stateBadge(stateOf(each), each.service),
-      h("span.soft", [addressOf(each), each.version, each.why].filter(Boolean).join(" · ")),
+      h("span.soft", [addressOf(each), each.version, reasonOf(each)].filter(Boolean).join(" · ")),
     );
   const row = ({ lane, count, instances }) => {
     const more = count - instances.length;
@@ -169,7 +170,7 @@ function instanceCard({ instances, uncertain, failures = [], error }, traffic, v
     instanceLink(each),
     uncertain.includes(each.id)
       ? t("history unavailable", "已无记录")
-      : [badge(stateOf(each)), h("span.soft", each.why), outputs.get(each.id) && h("pre", outputs.get(each.id))],
+      : [badge(stateOf(each)), h("span.soft", reasonOf(each)), outputs.get(each.id) && h("pre", outputs.get(each.id))],
     each.version && [h(`span.dot.${versionTone(each.version)}`), each.version],
     addressOf(each),
     each.zone,

@@ -2,7 +2,7 @@
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
-import { addressOf, badge, card, field, paged, stateOf, table } from "./parts.js";
+import { addressOf, badge, card, field, paged, reasonOf, stateOf, table } from "./parts.js";
 import { t } from "./words.js";
 
 export const title = () => `${t("Site", "站点")} ${place().site}`;
@@ -56,7 +56,7 @@ export async function spillOverCard(service) {
 
 function instancesCard(heading, instances) {
   const [listed, pager] = paged(instances, "remote");
-  const rows = listed.map((each) => [each.id, each.site, [badge(stateOf(each)), h("small", each.why)], addressOf(each)]);
+  const rows = listed.map((each) => [each.id, each.site, [badge(stateOf(each)), h("small", reasonOf(each))], addressOf(each)]);
   const headings = [t("Instance", "实例"), t("Site", "站点"), t("Health", "健康状态"), t("Address", "地址")];
   return card(`${heading} (${instances.length})`, table(headings, rows), pager);
 }
