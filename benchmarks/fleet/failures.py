@@ -25,8 +25,8 @@ PROGRESS_S = 10.0
 """The interval between progress messages."""
 WAIT_S_MAX = 300.0
 """The time limit for each step, far above the expected duration."""
-STEADY_S = 12.0
-"""How long to wait for removals after a recovery. It exceeds a lease."""
+STEADY_S = 22.0
+"""How long to wait for removals after a recovery. It exceeds the two leases before an eviction."""
 EVEN = 0.15
 """The largest deviation from the average in an even spread. The nodes tolerate a surplus of 10%."""
 

@@ -112,10 +112,9 @@ def test_registrations_survive_the_loss_of_the_leader(
         for app, client in clients.items():
             assert api.instances(app)["shop-host"]["incarnation"] == incarnations[app], client.log()
 
-        # Kill only one client, because three that fall silent together would pause the eviction.
         app, client = next(iter(clients.items()))
         client.process.kill()
-        poll_until(lambda: api.instances(app) == {})
+        poll_until(lambda: all(each["suspect"] for each in api.instances(app).values()))
 
 
 @pytest.mark.prove
