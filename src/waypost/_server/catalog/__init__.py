@@ -8,7 +8,7 @@ Each layer imports only the layers listed before it:
   ``leases``, ``identities``, ``trust``, ``draft``, ``events`` and ``transactions``
 - ``apply``: ``apply_entry``, which dispatches each command of a log entry to its handler
 
-These layers use ``rows`` (encoded records), ``eviction`` (the eviction rate limit),
+These layers use ``rows`` (encoded records), ``eviction`` (the table of evictions),
 ``deduplication`` (retried writes) and ``history`` (recent changes). ``snapshot_format`` encodes the
 whole catalog.
 

@@ -66,7 +66,7 @@ _RETAINED_MS: Final = 30 * 86_400_000
 _WORKLOAD_RETAINED_MS: Final = 3_600_000
 """How long a workload's expired token is recognized.
 
-The token also keeps its identity, which must outlast the eviction pause and the last resort.
+The token also keeps its identity, for as long as silent instances are kept by default.
 """
 
 _latest_ms: Final = attrgetter("latest_ms")

@@ -22,7 +22,7 @@ from waypost._server.tenants import SharedLimit
 LOCKED_OUT_S: Final = 300
 """How long an identity without a valid token is reported after its last refusal.
 
-Its client may not try again, and the eviction pause keeps its instances for as long.
+Its client may not try again, so the time lets an alert reach an operator.
 """
 RENEWAL_S: Final = 10
 """How long a workload may present an expired token. Many log in again only when it is refused."""
