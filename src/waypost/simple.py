@@ -48,7 +48,6 @@ from waypost._client.lanes import lane_or, mark_of, name_in_lane
 from waypost._client.namespace import verbatim
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
-from waypost._client.thread import client_loop_of
 from waypost._protocol.baggage import BAGGAGE_HEADER, with_lane
 from waypost._protocol.host_port import url_host
 from waypost._protocol.http_methods import SAFE_METHODS
@@ -273,9 +272,7 @@ class ServiceRegistry:
             instances = self._client.resolve(name, health="any").instances
         except MissingSites:  # Only local instances can be deregistered, and there are none.
             instances = ()
-        core = current_core(self._client)
-        # Include expired instances, so that consumers stop calling the URL as a last resort.
-        for instance in (*instances, *client_loop_of(core).wait(core.expired(name))):
+        for instance in instances:
             if _taken_apart(url_of(instance)) == wanted:
                 with suppress(UnknownInstance, UnknownService):  # It may have been removed already.
                     self._client.deregister(name, instance.id)
@@ -617,6 +614,9 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         # The connection error may belong to a redirect, or to a call that the request body made.
         is_later = outcome == "failed_before_sending" and self._has_sent
         return "failed_after_sending" if is_later else outcome
+
+    def is_pool_full(self, error: Exception) -> bool:
+        return isinstance(error, self._library.PoolTimeout)
 
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, self._library.TimeoutException)

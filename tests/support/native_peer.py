@@ -26,7 +26,6 @@ RESPONSES = {
     wire.ATTACH: {wire.OUTCOMES},
     wire.DETACH: {wire.OUTCOMES},
     wire.RESOLVE: {wire.RESOLVED},
-    wire.EXPIRED: {wire.RESOLVED},
     wire.LIST: {wire.SERVICES},
     wire.WATCH: {wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK},
     wire.DRAIN: {wire.DRAINED},

@@ -142,7 +142,9 @@ class ServicePool:
         self.endpoints = tuple(known[record.instance.id] for record in usable)
         critical = [each for each in expected if each.record.health == "critical"]
         if self._panics and 2 * len(critical) > len(expected):
-            self.endpoints = tuple(expected)
+            # The address of a suspect that has failed may belong to another program.
+            gone = {each for each in critical if each.record.suspect}
+            self.endpoints = tuple(each for each in expected if each not in gone)
         now_ns = self._clock()
         # Apply slow start only if this consumer has been making calls for a while. A new or idle
         # consumer cannot distinguish instances that just started from established instances.

@@ -44,9 +44,8 @@ from waypost._protocol.commands import Refused, ServiceCommand
 from waypost._protocol.readiness import ReadyRequest, ReadyStatus
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.static_instances import parse_static
-from waypost.errors import Denied, TimedOut, Unavailable, WaypostError
+from waypost.errors import TimedOut, Unavailable, WaypostError
 from waypost.model import (
-    Instance,
     Query,
     ServiceName,
     lane_name,
@@ -232,16 +231,6 @@ class ClientCore:
         return self._client_loop.call(
             lambda: ChangeQueue(self.views.follow(name or ""), self._client_loop, self.timeout_s)
         )
-
-    @on_client_loop
-    async def expired(self, name: ServiceName) -> list[Instance]:
-        """Return the expired instances of a service that consumers may call as a last resort."""
-        request = wire.Expired(await self.full_name(name))
-        try:
-            body = await self.requests.send(wire.EXPIRED, lambda: request)
-        except Denied:
-            return []
-        return [record.instance for record in wire.decode_resolved(body).records]
 
     def is_only_cached(self, name: ServiceName) -> bool:
         """Return True if the client has never reached the registry, but has cached a service."""

@@ -19,6 +19,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import chain
 from typing import Final, Self
 
 from msgspec.structs import replace
@@ -27,7 +28,6 @@ from waypost._balance.explanation import Choice
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
-from waypost._client.last_resort import CACHED_LOAD_WAIT_S, LOAD_WAIT_S, LastResort
 from waypost._client.namespace import DefaultNamespace
 from waypost._client.node_progress import POLL, NodeProgress
 from waypost._client.service_cache import (
@@ -38,6 +38,7 @@ from waypost._client.service_cache import (
     outranks_backup,
     site_ages_ms,
 )
+from waypost._client.suspects import Suspects
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.view import Key, View
 from waypost._client.view_roles import ViewRoles
@@ -116,9 +117,9 @@ class LiveView:
         self.lanes: tuple[str, ...] = ()
         """The service's lanes that have instances. They change in the same way as ``rule``."""
         self._next_lanes: tuple[str, ...] = ()
-        self.last_resort = LastResort(
-            service, self.view, lambda: views.connection, lambda: self._notify([])
-        )
+        self.suspects = Suspects(self.view, self._suspects_changed)
+        self.suspects_in_use: dict[object, list[Record]] = {}
+        """The suspect instances in each subscriber's pool."""
         self.watches: weakref.WeakSet[ChangeQueue] = weakref.WeakSet()
         self.refreshes: list[Callable[[], None]] = []
         """Callbacks that run after the view changes, at most once per loop iteration."""
@@ -153,8 +154,6 @@ class LiveView:
         self._waiting_since: float | None = None
         """The event loop time since which the view has been waiting for a node to catch up."""
         self._saved_at = 0.0
-        self._expired: list[Record] = []
-        """The expired instances that are in use, for the cache."""
         self._hold: asyncio.TimerHandle | None = None
         """The timer that removes stale instances after the registry has lost its data."""
 
@@ -233,22 +232,11 @@ class LiveView:
         while self.watch_id and (self._parts or self.view.source != "follower"):
             await self._changed.wait()
 
-    async def last_resort_loaded(self) -> None:
-        """Wait until the subscribers have the instances that expired before they subscribed."""
-        with suppress(TimeoutError):
-            is_cached = self.view.source != "follower"
-            async with asyncio.timeout(CACHED_LOAD_WAIT_S if is_cached else LOAD_WAIT_S):
-                while self.last_resort.is_loading:
-                    await self._changed.wait()
-        self.settle(at_any_cost=True)
-
     async def _wait_for_response(self) -> None:
         channel = self._views.channel
         # The cache may be old. If it offers no instance, waiting for the registry costs nothing.
         cached = self.cached()
-        has_instances = cached is not None and (
-            any(map(is_resolvable, cached.records)) or bool(cached.last_resort())
-        )
+        has_instances = cached is not None and any(map(is_resolvable, cached.records))
         try:
             await (
                 channel.connected_promptly() if has_instances else channel.connected(patient=False)
@@ -278,18 +266,18 @@ class LiveView:
             self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
             self.rule, self.lanes = self._views.cache.routing_of(known)
             self._notify(self.view.load(known.cluster, records, source))
-            self.last_resort.recall(known.last_resort())
+            self.suspects.dropped = dict(known.dropped)
 
     def rename(self, service: ServiceName) -> None:
         """Follow another service, and drop the cached instances. The watch must not have begun."""
-        self.service = self.last_resort.service = service
+        self.service = service
         self.is_static = False
         if self.is_known:
             removals = self.view.retain([])
             self.view.cluster, self.view.source, self._cached_revision = "", None, 0
             self.rule, self.lanes = None, ()
             self._notify(removals)
-            self.last_resort.stop()
+            self.suspects.stop()
             self.settle(at_any_cost=True)
 
     # Connection events
@@ -345,7 +333,6 @@ class LiveView:
             return True
         # The node has every committed write, so the registry has lost the newer state.
         self.view.roll_back()
-        self.last_resort.forget_revision()
         return False
 
     def cached(self) -> CachedService | None:
@@ -371,6 +358,8 @@ class LiveView:
                 if is_restored and outranks_backup(self.cached(), cluster, parts):
                     self._recall()
                     self._cached_revision = 0
+                if not self.is_known and any(r.suspect for r in parts) and (known := self.cached()):
+                    self.suspects.dropped = dict(known.dropped)
                 reported = self.view.replace(cluster, snapshot.revision, parts)
                 self._next_rules = dict.fromkeys(self._rules) | self._next_rules
             case wire.CHANGES:
@@ -481,7 +470,13 @@ class LiveView:
         self._hold = None
         changes = self.view.lapse()
         self._notify(changes)
-        self.last_resort.note_lost(change.record.instance.id for change in changes)
+        self.suspects.keep((each.record for each in changes if each.kind == "down"), self._as_of_ms)
+
+    def _suspects_changed(self) -> None:
+        if not self._is_forgotten:
+            self._saved_at = 0.0
+            self._notify([])
+            self.settle(at_any_cost=True)
 
     # Subscribers
 
@@ -499,8 +494,7 @@ class LiveView:
     def _notify(self, changes: list[Change], rerouted: Iterable[ServiceName] = ()) -> None:
         if changes:
             self._saved_at = 0.0
-            if self.refreshes:
-                self.last_resort.note(changes)
+            self.suspects.forget_lost(changes)
         if self._due is None:
             # Schedule the refresh before waking the watchers, so that application code never
             # receives a change that its ``Service`` objects do not reflect yet.
@@ -544,32 +538,35 @@ class LiveView:
         began = loop.time()
         for refresh in self.refreshes:
             refresh()
-        was_busy = self.last_resort.is_checking or self.last_resort.is_loading
-        self.last_resort.stop_if_unneeded()
-        if was_busy:
-            self._notify_followers([])
-        if self._expired != (expired := list(self.last_resort.usable.values())):
-            self._expired, self._saved_at = expired, 0.0
+        self.test_suspects()
         took_s = loop.time() - began
         self._rests_until = began + REST * took_s if took_s > REST_FROM_S else began
         self._save(began + took_s)
         if self.refreshes or self.watches:
             self._confirm()
-        elif self.watch_id and not self.last_resort.is_checking:
+        elif self.watch_id:
             self._views.forget(self)
+
+    def test_suspects(self) -> None:
+        """Test the connections to the suspect instances that the subscribers use now."""
+        if not self._is_forgotten:
+            self.suspects.use(chain.from_iterable(self.suspects_in_use.values()))
 
     def _confirm(self) -> None:
         """Send the requested confirmation, unless a subscriber may still use an older state."""
         connection = self._views.connection
-        is_applied = self._due is None and not self.last_resort.is_checking
-        if self._to_confirm and is_applied and self.watch_id and connection is not None:
+        if self._to_confirm and self._due is None and self.watch_id and connection is not None:
             connection.send_frame(wire.SEEN, self.watch_id, wire.encode(self._to_confirm))
             self._to_confirm = 0
 
+    def stop(self) -> None:
+        """Start no further watches or connection tests."""
+        self._is_forgotten = True
+        self.suspects.stop()
+
     def end(self) -> None:
         """Stop the watch permanently, and cache the instances for use during a later outage."""
-        self._is_forgotten = True
-        self.last_resort.stop()
+        self.stop()
         # Don't let the names of services that are gone push useful entries out of the cache.
         is_useful = self.view.records or self._views.cache.remembers(self.service)
         if is_useful and self._is_cacheable:
@@ -596,9 +593,8 @@ class LiveView:
         known = self._views.cache.known(
             self.service, self.view.cluster, self.current_at_ms(), records, revision
         )
-        return replace(
-            known, rule=self.rule, lanes=self.lanes, is_rule_known=True, expired=self._expired
-        )
+        dropped = list(self.suspects.dropped.items())
+        return replace(known, rule=self.rule, lanes=self.lanes, is_rule_known=True, dropped=dropped)
 
 
 class LiveViews:
@@ -777,7 +773,7 @@ class LiveViews:
         self.settle()
         self.disconnected()
         for live_view in self._by_service.values():
-            live_view.last_resort.stop()
+            live_view.stop()
             for watch in list(live_view.watches):
                 watch.close()
         self._by_service.clear()
@@ -960,10 +956,6 @@ class ChangeQueue:
             else:
                 self._changed.clear()
                 await self._changed.wait()
-        # Don't report a removal until the pools know whether to keep the instance as a last resort.
-        while self.live_view.last_resort.is_checking and not self.is_closed:
-            self._changed.clear()
-            await self._changed.wait()
 
     def _take_in(self) -> None:
         self.live_view.settle()  # Update ``Service`` objects before delivering the changes.

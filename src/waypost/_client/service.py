@@ -107,7 +107,7 @@ class Service:
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The usable instances of the versions that get calls, including last-resort instances."""
+        """The usable instances of the versions that get calls."""
         return self._live.current().called_instances()
 
     def pick(self, *, key: AffinityKey | None = None) -> Instance:
@@ -243,6 +243,8 @@ class LiveService:
         live_view.on_weights.append(self._weigh)
         live_view.refreshes.append(self.refresh)
         self.refresh()
+        if live_view.suspects_in_use[self]:
+            live_view.test_suspects()
 
     @property
     def name(self) -> ServiceName:
@@ -324,8 +326,6 @@ class LiveService:
     async def _catch_up(self, time_left_s: float) -> None:
         await self._pauses.catch_up(time_left_s)
         self.live_view.settle(at_any_cost=True)
-        if not self._has_caught_up:
-            await self.live_view.last_resort_loaded()
         await self.live_view.stored()
 
     def _note_caught_up(self) -> None:
@@ -429,8 +429,20 @@ class LiveService:
         status = status_of_error(error, otherwise=EXCEPTION)
         outcome: Outcome | None = "failed_after_sending" if is_failure else None
         elapsed_ns = self.end(started, outcome, status, has_response=status == EXCEPTION)
+        if status == RESET:
+            self.note_failed_connection(started.endpoint)
         if is_failure or elapsed_ns >= PATIENCE_S * 1e9:
             self.count_failed_call()
+
+    def note_failed_connection(self, endpoint: TrackedEndpoint) -> None:
+        """Record that a connection could not be opened, or has broken without a response."""
+        record = endpoint.record
+        note = partial(self.live_view.suspects.note_failure, record)
+        with suppress(Unavailable):  # The client may be closed.
+            if record.suspect and record.health != "critical":
+                self._client_loop.call(note)  # The caller's next pick must not return the instance.
+            else:
+                self._client_loop.soon(note)
 
     def end(
         self,
@@ -448,7 +460,7 @@ class LiveService:
         elapsed_ns, endpoint = self.learn(started, outcome), started.endpoint
         if endpoint.is_out and endpoint.record.suspect and not has_response:
             with suppress(Unavailable):  # The client may be closed.
-                self._client_loop.soon(partial(self.live_view.last_resort.skip, endpoint.id))
+                self._client_loop.soon(partial(self.live_view.suspects.skip, endpoint.record))
         self.count(started, outcome, elapsed_ns if is_timed else None, status)
         return elapsed_ns
 
@@ -489,7 +501,8 @@ class LiveService:
             self.is_released = True
             self.live_view.on_weights.remove(self._weigh)
             self.live_view.refreshes.remove(self.refresh)
-            self.live_view.last_resort.forget(self)
+            del self.live_view.suspects_in_use[self]
+            self.live_view.test_suspects()
         return self.is_released
 
     def called_instances(self) -> tuple[Instance, ...]:
@@ -513,8 +526,9 @@ class LiveService:
         # A static instance has no tags or version, and stands in for all instances.
         records = tuple(registered if is_static else select(registered, self._query))
         self.traffic = None if is_static else self._reporter
-        rule = self.live_view.rule
-        candidates = self.live_view.last_resort.records_for(self, self._query, records, rule)
+        rule, suspects = self.live_view.rule, self.live_view.suspects
+        suspects.update()
+        candidates = suspects.marked((*records, *select(suspects.lost.values(), self._query)))
         is_local = not any(record.site for record in records)  # Other sites get no reports.
         is_counted = is_local and self.traffic is not None and not self.is_marked
         can_report = is_counted and self.live_view.can_report
@@ -524,6 +538,8 @@ class LiveService:
             self.pool.replace(candidates, excluded=excluded, rule=rule, can_report=can_report)
             # Another thread takes either attribute as a sign that the pool is filled.
             self.records, self.is_ready = records, self.live_view.view.source is not None
+        in_use = [each.record for each in self.pool.endpoints if each.record.suspect]
+        self.live_view.suspects_in_use[self] = in_use
 
 
 def status_of_error(error: BaseException, *, otherwise: str) -> str:

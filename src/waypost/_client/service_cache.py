@@ -30,7 +30,6 @@ from waypost._client.remembered_names import RememberedNames
 from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed
-from waypost._protocol.wire import EXPIRED_MS
 from waypost.model import (
     AS_OF_KEY,
     Instance,
@@ -108,16 +107,12 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rule: RoutingRule | None = None
     is_rule_known: bool = False
     """False if the records come from a resolve request, whose response lacks the rule."""
-    expired: list[Record] = []
-    """The expired instances that were in use as a last resort."""
+    dropped: list[tuple[tuple[str, str, int], int]] = []
+    """The items of ``Suspects.dropped``, so that a new process does not call those instances."""
     lanes: tuple[str, ...] = ()
     """The lanes that have instances. They are known if the rule is known."""
     checksum: bytes = b""
     """The CRC-32 of the rest of the file."""
-
-    def last_resort(self) -> list[Record]:
-        """Return the expired instances, unless the registry would have forgotten them by now."""
-        return self.expired if time.time() * 1000 < self.as_of_ms + EXPIRED_MS else []
 
 
 def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedService) -> bool:
@@ -175,16 +170,14 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
 
 
 def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedService:
-    """Return ``new``, with the rule and the expired instances of ``old`` unless it knows them."""
+    """Return ``new``, with the rule and the dropped instances of ``old`` unless it knows them."""
     if new.is_rule_known or old is None or old.cluster != new.cluster:
         return new
     # A rule belongs to one site, and the service may have spilled over or returned since then.
     old_sites, new_sites = ({r.site for r in serving(each.records, None)} for each in (old, new))
     if old_sites and new_sites and old_sites != new_sites:
         return new
-    registered = {record.instance.id for record in new.records}
-    expired = [record for record in old.expired if record.instance.id not in registered]
-    return msgspec.structs.replace(new, rule=old.rule, lanes=old.lanes, expired=expired)
+    return msgspec.structs.replace(new, rule=old.rule, lanes=old.lanes, dropped=old.dropped)
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -15,14 +15,11 @@ retained instances.
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Final
 
 import msgspec
 
 from waypost._protocol.unconfirmed import is_awaited
 from waypost.model import Change, InstanceId, Record, Revision, ServiceName, Source
-
-WHY_MISSED: Final = "no longer registered"
 
 Key = tuple[ServiceName, InstanceId]
 
@@ -175,7 +172,7 @@ def diff(before: dict[Key, Record], after: dict[Key, Record], revision: Revision
 
 
 def _down(record: Record, revision: Revision) -> Change:
-    last = msgspec.structs.replace(record, why=WHY_MISSED)
+    last = msgspec.structs.replace(record, why="no longer registered")
     return Change(revision, "down", last, 0)
 
 

@@ -85,11 +85,6 @@ CHOICE: Final = 24
 
 The client sends this frame in response to a ``WHICH`` frame, and uses the watch id as the frame id.
 """
-EXPIRED: Final = 25
-"""The frame kind that requests the expired instances that may be called as a last resort.
-
-The body is a service name, and the response is ``Resolved``.
-"""
 AGENT_REPORT: Final = 26
 """The frame kind with which an agent renews its session. Nothing else uses that connection.
 
@@ -218,14 +213,6 @@ WATCHES_PER_CONNECTION_MAX: Final = 10_000
 
 The limit prevents a single client from exhausting the node's memory.
 """
-EXPIRED_MS: Final = 600_000
-"""How long an expired instance remains a last resort while it is not in use.
-
-The time covers a restart of the consumers, but limits how long the address of a dead instance is
-tested, because another program may take it.
-"""
-EXPIRED_MAX: Final = 256
-"""The maximum number of expired instances per service. Consumers test a connection to each one."""
 PING_MS: Final = 1_000
 """The keep-alive interval. A client that expects a response pings after this much silence."""
 PINGS_PER_LEASE: Final = 3
@@ -488,21 +475,6 @@ class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The latest revision that the client has seen. The response must be at least this recent."""
     site_ages_ms: dict[str, int] | None = None
     """The age of the client's cached instances from each remote site."""
-
-
-class Expired(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request for the expired instances of a service, from a consumer that may use some."""
-
-    service: ServiceName
-    in_use: list[InstanceId] = []
-    """The instances that respond to the consumer, which the node retains for longer."""
-    lost: list[Record] = []
-    """The instances that the registry has lost with its data, without their tags and metadata.
-
-    The response repeats those against which the node has no evidence.
-    """
-    since: Revision = 0
-    """The revision of the last response that repeated all of ``lost``, or 0."""
 
 
 class Resolved(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -1014,7 +986,6 @@ decode_outcomes = msgspec.msgpack.Decoder(Outcomes).decode
 decode_attached = msgspec.msgpack.Decoder(Attached).decode
 decode_holding = msgspec.msgpack.Decoder(Holding).decode
 decode_resolve = msgspec.msgpack.Decoder(Resolve).decode
-decode_expired = msgspec.msgpack.Decoder(Expired).decode
 decode_resolved = msgspec.msgpack.Decoder(Resolved).decode
 decode_services = msgspec.msgpack.Decoder(Services).decode
 decode_checked = msgspec.msgpack.Decoder(Checked).decode

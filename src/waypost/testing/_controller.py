@@ -12,6 +12,7 @@ from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from waypost._client.namespace import chosen_namespace
+from waypost._protocol.commands import Expire
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.wire import DEADLINE_MS, PINGS_PER_LEASE
@@ -126,7 +127,14 @@ class RegistryController:
             await self._ping_all()
             self._node.tick()
             await self._committed()
+            await self._end_expired_sessions()
         await self._all_applied()
+
+    async def _end_expired_sessions(self) -> None:
+        """Treat silence as death, so that a removal does not depend on other providers."""
+        for held in list(self._node.sessions):
+            if held.silent is not None and self._clock() >= held.last_contact_ns + held.ttl_ns:
+                await self._server.registry.write([Expire(held.id, held.attachment)])
 
     async def settle(self) -> None:
         """Wait until every responsive client has applied all changes so far."""

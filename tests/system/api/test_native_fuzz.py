@@ -157,7 +157,6 @@ def odd_bodies(rng: random.Random) -> bytes:
         wire.DETACH: "s",
         wire.RESOLVE: wire.Resolve("fuzz"),
         wire.WATCH: wire.Watch("fuzz"),
-        wire.EXPIRED: wire.Expired("fuzz"),
         wire.SEEN: 1,
         wire.DRAIN: wire.Drain("fuzz", "f-1", 10),
         wire.VERIFY: wire.Verify("fuzz", "f-1"),

@@ -1,4 +1,4 @@
-"""A hung provider is removed, and an outage of the registry expires no lease."""
+"""A hung provider turns suspect, and an outage of the registry expires no lease."""
 
 import asyncio
 import time
@@ -43,7 +43,7 @@ async def assert_unchanged_beyond_a_lease(client: waypost.Registry, before: dict
         await asyncio.sleep(SAMPLE_INTERVAL_S)
 
 
-async def test_paused_provider_expires_and_registers_again(
+async def test_paused_provider_is_suspect_until_it_resumes(
     node: Node, client: waypost.Registry
 ) -> None:
     view = client.service("orders")
@@ -52,12 +52,11 @@ async def test_paused_provider_expires_and_registers_again(
 
     paused_s = time.monotonic()
     provider.process.pause()
-    await wait_until(lambda: not view.records, "the lease has expired")
+    await wait_until(lambda: view.records[0].suspect, "the lease has expired")
     assert time.monotonic() - paused_s == pytest.approx(TTL_S, abs=1)
-    await wait_until(lambda: not view.instances, "the provider is no last resort")
 
     provider.process.resume()
-    await wait_until(lambda: view.instances, "the provider has registered again")
+    await wait_until(lambda: not view.records[0].suspect, "the provider is heard")
 
 
 async def test_registry_restart_keeps_live_providers(node: Node, client: waypost.Registry) -> None:

@@ -128,7 +128,7 @@ async def test_provider_that_dies_during_an_outage_is_reported_down(
 
         while (change := await anext(watch)).kind != "down":
             assert change.record.suspect
-        assert orders.instances == ()
+        await wait_until(lambda: not orders.instances, "the connection test has failed")
         assert (await consumer.resolve("orders")).instances == ()
         assert caplog.text.count("the registry may have lost data") == 1
 

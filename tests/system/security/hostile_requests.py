@@ -424,7 +424,6 @@ NATIVE: dict[int, list[object]] = {
     wire.ATTEMPTS: [*ATTEMPT_REPORTS],
     wire.OVERDUE: [("odd", ID), ("orders", ID), ("odd", TEXT)],
     wire.CHECKS: ["odd"],
-    wire.EXPIRED: [wire.Expired("orders", [ID, TEXT] * 200, since=NUMBER_MAX)],
     wire.INSPECT: [
         wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)
         for what in get_args(get_type_hints(wire.Inspect)["what"])

@@ -331,3 +331,11 @@ def test_error_reports_instances_excluded_by_filters() -> None:
     assert no_instance_message(pool).startswith(
         "No instance of orders matches the filters (2 registered)."
     )
+
+
+def test_panic_omits_a_failed_suspect() -> None:
+    pool = ServicePool("round_robin", random=lambda: 0.5, clock=lambda: 0, panic=True)
+
+    pool.replace([record("a", health="critical", suspect=True), record("b", health="critical")])
+
+    assert [each.id for each in pool.endpoints] == ["b"]

@@ -124,14 +124,12 @@ async def test_resolve_waits_for_a_slow_node_if_it_cannot_use_the_cache(
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("is_connected", [False, True])
-async def test_cached_last_resort_is_picked_within_a_second(
-    tmp_path: Path, is_connected: bool
-) -> None:
+async def test_cached_suspect_is_picked_within_a_second(tmp_path: Path, is_connected: bool) -> None:
     async with scripted() as node, tcp_server(lambda *_: asyncio.sleep(0)) as port:
         cache = ServiceCache(tmp_path, str(node.address))
-        expired = replace(record("old", host="127.0.0.1", port=port), suspect=True)
-        known = cache.known("orders", "c1", time_ns() // 1_000_000, [], 1)
-        cache.remember(replace(known, expired=[expired]))
+        suspect = replace(record("old", host="127.0.0.1", port=port), suspect=True)
+        known = cache.known("orders", "c1", time_ns() // 1_000_000, [suspect], 1)
+        cache.remember(known)
         await cache.close()
         node.is_silent = not is_connected
         async with connect_here(str(node.address), cache_dir=tmp_path) as registry:

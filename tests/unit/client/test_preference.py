@@ -14,7 +14,7 @@ from tests.support.replicas import Replicas, replicas
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from waypost import testing
-from waypost._client import last_resort, live_views
+from waypost._client import suspects
 from waypost._client.registry import core_of
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.routing import RoutingRule
@@ -33,11 +33,11 @@ class Harness:
     orders: waypost.Service
     servers: Replicas
 
-    async def lose_stable(self, *, expires: bool) -> None:
+    async def lose_stable(self) -> None:
         await self.registry.kill("stable")
-        await self.registry.clock.advance(11 if expires else 0.1)
+        await self.registry.clock.advance(0.1)
         states = [each.suspect for each in self.orders.records]
-        assert states == ([False] if expires else [False, True])
+        assert states == [False, True]
 
     async def add_dead(self, count: int) -> None:
         """Replace the stable instance with instances that refuse connections."""
@@ -52,8 +52,6 @@ class Harness:
 
 @pytest.fixture
 async def harness(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[Harness]:
-    monkeypatch.setattr(last_resort, "POLL_S", 0.02)
-    monkeypatch.setattr(live_views, "LOAD_WAIT_S", 30)  # Allow for a busy machine.
     monkeypatch.setattr(_controller, "RESPONSE_TIMEOUT_S", 30)
     async with (
         replicas(count=2, dead=1) as servers,
@@ -73,19 +71,18 @@ async def harness(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncItera
         yield Harness(registry, provider, own, consumer, orders, servers)
 
 
-async def test_no_pick_leaves_a_version_that_expires(harness: Harness) -> None:
+async def test_no_pick_leaves_a_version_that_falls_silent(harness: Harness) -> None:
     picks: set[str] = set()
     live_view = core_of(harness.consumer).views.follow("orders")
     live_view.refreshes.append(lambda: picks.add(harness.orders.pick().id))
 
-    await harness.lose_stable(expires=True)
+    await harness.lose_stable()
 
     assert picks == {"stable"}
 
 
-@pytest.mark.parametrize("expires", [False, True])
-async def test_new_consumer_finds_the_lost_version(harness: Harness, expires: bool) -> None:
-    await harness.lose_stable(expires=expires)
+async def test_new_consumer_finds_the_lost_version(harness: Harness) -> None:
+    await harness.lose_stable()
 
     async with (
         waypost.connect(harness.registry.address, cache_dir=None) as consumer,
@@ -94,11 +91,8 @@ async def test_new_consumer_finds_the_lost_version(harness: Harness, expires: bo
         assert instance.id == "stable"
 
 
-@pytest.mark.parametrize("expires", [False, True])
-async def test_disk_cache_has_the_lost_version(
-    harness: Harness, tmp_path: Path, expires: bool
-) -> None:
-    await harness.lose_stable(expires=expires)
+async def test_disk_cache_has_the_lost_version(harness: Harness, tmp_path: Path) -> None:
+    await harness.lose_stable()
     await harness.consumer.close()
     await harness.registry.stop()
 
@@ -108,7 +102,7 @@ async def test_disk_cache_has_the_lost_version(
         assert (orders.source, orders.pick().id) == ("disk", "stable")
 
 
-@pytest.mark.parametrize("count", [1, last_resort.SUSPECTS_PROBED + 4])
+@pytest.mark.parametrize("count", [1, suspects.PROBED_MAX + 4])
 async def test_picks_leave_a_dead_suspect_version(harness: Harness, count: int) -> None:
     await harness.add_dead(count)
 
@@ -120,7 +114,7 @@ async def test_picks_leave_a_dead_suspect_version(harness: Harness, count: int) 
 async def test_unsent_post_moves_on_before_the_next_connection_test(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(last_resort.LastResort, "_publish", lambda _: None)
+    monkeypatch.setattr(suspects, "PROBED_MAX", 0)
     await harness.add_dead(2)
     await harness.registry.kill("dead-0")
     await harness.registry.clock.advance(0.1)
@@ -131,7 +125,7 @@ async def test_unsent_post_moves_on_before_the_next_connection_test(
 
 
 async def test_error_responses_do_not_move_calls_to_an_excluded_version(harness: Harness) -> None:
-    await harness.lose_stable(expires=False)
+    await harness.lose_stable()
     harness.servers.faults += ["500"] * 4
 
     transport = waypost.httpx.AsyncTransport(waypost.Balancer(harness.consumer))
@@ -143,7 +137,7 @@ async def test_error_responses_do_not_move_calls_to_an_excluded_version(harness:
 
 
 async def test_timeouts_move_calls_away_from_a_suspect_version(harness: Harness) -> None:
-    await harness.lose_stable(expires=False)
+    await harness.lose_stable()
 
     for _ in range(2):
         with suppress(TimeoutError):
@@ -154,10 +148,9 @@ async def test_timeouts_move_calls_away_from_a_suspect_version(harness: Harness)
     await wait_until(lambda: harness.orders.pick().id == "bad", "the next version is picked")
 
 
-@pytest.mark.parametrize("expires", [False, True])
 @pytest.mark.parametrize(("rule", "share"), [(rejecting_rule("2"), 100), (canary_rule("2"), 95)])
 async def test_lost_accepted_version_keeps_its_share(
-    harness: Harness, expires: bool, rule: RoutingRule, share: int
+    harness: Harness, rule: RoutingRule, share: int
 ) -> None:
     assert harness.registry._running is not None
     thread = harness.registry._running.thread
@@ -165,7 +158,7 @@ async def test_lost_accepted_version_keeps_its_share(
     live_view = core_of(harness.consumer).views.follow("orders")
     await wait_until(lambda: live_view.rule and live_view.rule.rollout, "the rule arrives")
 
-    await harness.lose_stable(expires=expires)
+    await harness.lose_stable()
 
     picks = [harness.orders.pick().id for _ in range(100)]
     assert picks.count("stable") == pytest.approx(share, abs=2)

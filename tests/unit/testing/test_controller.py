@@ -11,7 +11,7 @@ import pytest
 import waypost
 from tests.support.processes import ProviderProcess
 from tests.support.waiting import TIMEOUT_S
-from waypost import ServiceConsumer, ServiceProvider, ServiceRegistry
+from waypost import ServiceConsumer, ServiceProvider
 from waypost._client.blocking import BlockingRegistration, BlockingRegistry, BlockingService
 from waypost.testing import _controller
 from waypost.testing._registry import TemporaryRegistry
@@ -200,20 +200,16 @@ def test_silenced_provider_closes_without_waiting(
 def test_provider_can_be_named_by_id_address_url_or_object(
     waypost_registry: TemporaryRegistry,
 ) -> None:
-    with ServiceRegistry() as registry:
-        names: list[object] = ["o-1", "orders/o-1", "127.1.0.1:8080", "http://127.1.0.1:8080"]
-        for name in names:
-            with connected() as [client]:
-                provide(client, 1)
-                waypost_registry.kill(name)  # type: ignore[arg-type]
-                assert waypost_registry.instances("orders")[0].suspect
-            waypost_registry.clock.advance(2)
-        with ServiceProvider("orders", "http://127.1.0.9:80/v1") as provider:
-            waypost_registry.kill(provider)
+    names: list[object] = ["o-1", "orders/o-1", "127.1.0.1:8080", "http://127.1.0.1:8080"]
+    for name in names:
+        with connected() as [client]:
+            provide(client, 1)
+            waypost_registry.kill(name)  # type: ignore[arg-type]
             assert waypost_registry.instances("orders")[0].suspect
-            assert registry.get_service("orders") is not None, (
-                "a suspect is used if no other instance exists"
-            )
+        waypost_registry.clock.advance(2)
+    with ServiceProvider("orders", "http://127.1.0.9:80/v1") as provider:
+        waypost_registry.kill(provider)
+        assert waypost_registry.instances("orders")[0].suspect
 
 
 def test_unknown_instance_cannot_be_silenced(waypost_registry: TemporaryRegistry) -> None:

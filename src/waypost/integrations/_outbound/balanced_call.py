@@ -288,6 +288,10 @@ class BalancedCall(ABC, Generic[_R]):
         if self._report is not None:
             self._attempt_reports[started].error = error
 
+    def is_pool_full(self, _error: Exception, /) -> bool:
+        """Return True if an attempt has failed while it waited for a free connection."""
+        return False
+
     def outcome_of(self, response: _R) -> Outcome:
         """Return the outcome that the status of a response indicates."""
         return outcome_of_status(getattr(response, self.status_field, 200))
@@ -387,7 +391,10 @@ class BalancedCall(ABC, Generic[_R]):
         # A reset may only mean that the server closed an idle keep-alive connection. If there is no
         # other instance, retry the same instance on a new connection.
         is_reset = outcome == "failed_after_sending" and not (is_timeout or self.is_response(error))
-        same = started.endpoint if is_reset and len(self.tried) == 1 else None
+        may_repeat = is_reset and len(self.tried) == 1 and not started.endpoint.record.suspect
+        same = started.endpoint if may_repeat else None
+        if is_reset or (outcome == "failed_before_sending" and not self.is_pool_full(error)):
+            started.service.note_failed_connection(started.endpoint)
         if is_timeout:
             self.note_failure(started, "overdue")
         elif outcome != "failed_before_sending":

@@ -301,6 +301,9 @@ class _HttpxCall(BalancedCall[Any]):
         body = b"".join(request.stream) if self._is_whole else None
         return CallRequest(request.method, path, query, headers, body)
 
+    def is_pool_full(self, error: Exception) -> bool:
+        return isinstance(error, self.library.PoolTimeout)
+
     def classify(self, error: Exception) -> Outcome:
         with suppress(AttributeError, RuntimeError):  # A transport's own errors have no request.
             if cast("Any", error).request is not self.request:  # The body made another call.

@@ -340,6 +340,7 @@ class GrpcCall(BalancedCall[Any]):
             if (endpoint := self.another("failed_before_sending")) is None:
                 return
             self.end(started, "failed_before_sending", CONNECT, StatusCode.UNAVAILABLE.name)
+            started.service.note_failed_connection(started.endpoint)
             self._opened = started = self.begin(endpoint)
 
     def open(self, method: str = "__call__") -> Any:

@@ -7,7 +7,6 @@ ANYTHING = "any registered"
 REQUESTS: dict[int, set[str]] = {
     wire.RESOLVE: {"resolve orders", "register orders", "operate orders"},
     wire.WATCH: {"resolve orders", "register orders", "operate orders"},
-    wire.EXPIRED: {"resolve orders", "register orders", "operate orders"},
     wire.READY: {"resolve orders", "register orders", "operate orders"},
     wire.TRAFFIC: {"resolve orders", "register orders", "operate orders"},
     wire.ATTEMPTS: {"resolve orders", "register orders", "operate orders"},

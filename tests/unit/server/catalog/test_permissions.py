@@ -197,7 +197,6 @@ def test_native_request_needs_its_grant_or_an_admin(kind: int) -> None:
     reads = (
         wire.RESOLVE,
         wire.WATCH,
-        wire.EXPIRED,
         wire.READY,
         wire.CHECKS,
         wire.CLUSTER,

@@ -57,7 +57,6 @@ BODIES: dict[int, object] = {
     wire.RESOLVE: wire.Resolve("orders"),
     wire.WATCH: wire.Watch("orders"),
     wire.CHECKS: "orders",
-    wire.EXPIRED: wire.Expired("orders"),
     wire.DRAIN: wire.Drain("orders", "o-1"),
     wire.VERIFY: wire.Verify("orders", "o-1"),
     wire.LOAD: ("orders", "o-1"),
