@@ -130,7 +130,6 @@ def build_features(
         The features. Health checks run once ``check_runner`` has been started.
     """
     node, peers = registry.node, registry.node.peers
-    registry.xds_clients.start()
 
     probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
     check_runner = CheckRunner(node, peers, probes, files=registry.files.max)

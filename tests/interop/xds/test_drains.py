@@ -4,7 +4,6 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-import httpx
 import pytest
 
 from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller, python_client
@@ -60,16 +59,6 @@ def test_every_client_confirms_a_drain_and_resumes_after_a_restart(cluster: Secu
     assert drain(cluster, "web") == (0, 0)
 
 
-def test_drain_fails_while_a_client_has_lost_its_agent(cluster: SecuredCluster) -> None:
-    address = cluster.agent["xds"]
-    with python_client(cluster.directory / "client", [address], "xds:///rpc") as client:
-        wait_for_both(client)
-        cluster.agents["machine"].kill()
-
-        assert drain(cluster, "rpc", "1s") == (1, 1)
-        assert "a" in client.call(20)
-
-
 def test_denial_through_an_agent_is_in_the_audit_log(cluster: SecuredCluster) -> None:
     agent = cluster.start_agent("other", cluster.allow("frontend", "--resolve", "web"))
     with python_client(cluster.directory / "client", [agent["xds"]], "xds:///rpc") as client:
@@ -83,19 +72,11 @@ def test_denial_through_an_agent_is_in_the_audit_log(cluster: SecuredCluster) ->
     assert "resolve rpc" in "".join(logs)
 
 
-def test_drain_fails_after_the_node_has_dropped_a_frozen_client(cluster: SecuredCluster) -> None:
-    def open_streams() -> int:
-        pages = (httpx.get(f"http://{node.http}/metrics", headers=admin).text for node in nodes)
-        return sum("\nwaypost_xds_streams 1" in page for page in pages)
-
-    nodes = cluster.nodes.values()
-    admin = {"authorization": f"Bearer {cluster.admin.partition('@')[0]}"}
+def test_drain_fails_while_a_client_is_frozen(cluster: SecuredCluster) -> None:
     with cluster.envoy("web") as envoy:
         wait_for_both(envoy)
-        assert open_streams() == 1
         envoy.process.pause()
         try:
-            poll_until(lambda: not open_streams(), "the keepalive ends the stream")
             assert drain(cluster, "web", "1s") == (1, 1)
         finally:
             envoy.process.resume()

@@ -59,8 +59,6 @@ OPEN_S: Final = 2.0
 The agent's own connection can be healthy while that of one stream hangs, and gRPC concludes after
 15 s without a response that a service does not exist.
 """
-_EXITS_S: Final = 0.1
-"""The time for gRPC to report the clients that exited just before the agent was told to stop."""
 _CACHED_METHOD: Final = f"{SERVICE}/StreamAggregatedResources"
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -99,8 +97,6 @@ class XdsProxy:
         return self._host, port
 
     async def stop(self) -> None:
-        if any(each.protocol == "xds" for each in self._tracker.present):
-            await asyncio.sleep(_EXITS_S)
         self._is_stopping = True
         await self._at_stop.aclose()
 
@@ -185,7 +181,7 @@ class _Relay:
         """Relay the stream, and return the status with which it ends.
 
         ``is_cut_off`` tests whether the stream is ending against the client's will. The node must
-        then not hear that the client has left, or a drain would not wait for it.
+        then not hear that the client has left, or a running drain would succeed without it.
         """
         session, began_s = self._session, time.monotonic()
         while True:

@@ -200,7 +200,7 @@ async def _fetch(
         await tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, request))
     resources, pending, version = dict(cached), set(cached), ""
     while True:
-        if not pending:  # Otherwise, drains would wait for this client to reconnect.
+        if not pending:  # Otherwise, a running drain would count this client as unconfirmed.
             await tunnel.write(frames.HALF_CLOSE)
         frame, size = await tunnel.read_header()
         if frame == frames.STATUS:

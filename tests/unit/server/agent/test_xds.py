@@ -18,6 +18,7 @@ from tests.support.tcp import Relay
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.agent.test_logins import TOKEN, allow_briefly, expire, through
 from tests.unit.server.api.xds.grpc_client import ports
+from tests.unit.server.api.xds.test_drains import LONG_MS, begin_drain
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.identities import Grants
 from waypost._server.agent import forwarding, lookups, xds
@@ -313,37 +314,21 @@ async def test_node_ends_the_stream_of_a_silent_agent(
     await wait_until(lambda: not tunnels_of(server), "the node has ended the stream")
 
 
-async def cut_off_clients(server: LocalServer) -> int:
-    """Return the number of clients that a drain waits for, once their streams have ended."""
-    await wait_until(lambda: not tunnels_of(server), "the node has ended the streams")
-    return await server.registry.xds_clients.wait_for("web", 0)
-
-
-async def test_client_that_exits_delays_no_drain(server: LocalServer, agent: RunningAgent) -> None:
-    await resolve(agent, "web")
-
-    assert await cut_off_clients(server) == 0
-
-
-async def test_drain_waits_for_the_client_of_an_agent_that_was_stopped(
-    server: LocalServer, agent: RunningAgent
+@pytest.mark.parametrize("end", ["exit", "silence", "agent's stop"])
+async def test_stream_that_ends_during_a_drain_fails_it_unless_the_client_exits(
+    server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
+    await server.register("web", "a")
     async with client_of(agent) as client:
         await client.resolve("web")
-        assert agent.agent._xds is not None
-        await agent.agent._xds.stop()
+        task = await begin_drain(server, LONG_MS if end == "exit" else 1_000)
+        if end == "silence":
+            monkeypatch.setattr(front, "SILENT_S", -1)
+        elif end == "agent's stop":
+            assert agent.agent._xds is not None
+            await agent.agent._xds.stop()
 
-        assert await cut_off_clients(server) == 1
-
-
-async def test_drain_waits_for_a_client_that_fell_silent(
-    server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with client_of(agent) as client:
-        await client.resolve("web")
-        monkeypatch.setattr(front, "SILENT_S", -1)
-
-    assert await cut_off_clients(server) == 1
+    assert await task == (1, int(end != "exit"))
 
 
 @pytest.mark.parametrize("has_exited", [True, False])

@@ -3,9 +3,8 @@
 A client consumes the services whose endpoints it requests and may see.
 """
 
-import secrets
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from waypost._protocol.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.xds.stream import Receipt, XdsStream
@@ -13,8 +12,10 @@ from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import Principal, identity_name
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.xds_clients import SERVICES_MAX
 from waypost.model import ServiceName
+
+_PROXY_SERVICES: Final = 64
+"""A client with more services is a proxy, which the graph would connect to every service."""
 
 
 class XdsConsumer:
@@ -30,7 +31,6 @@ class XdsConsumer:
         self._registry, self._stream, self._client_info = registry, stream, client_info
         self._principal = principal
         self._identity = identity_name(principal)
-        self._id = secrets.token_hex(8)
         self._name = ""
         self._services: set[ServiceName] = set()
         self._listed: set[ServiceName] = set()
@@ -38,7 +38,6 @@ class XdsConsumer:
         self._consumer = Consumer(
             self._identity, lambda: self._identity or self._name or "xds", lambda: None
         )
-        self._is_recorded = False
 
     def update(self, name: str) -> None:
         """Apply the changes to the stream's subscriptions. ``name`` is the client's own name."""
@@ -54,16 +53,7 @@ class XdsConsumer:
                     self._services.add(service)
                 else:
                     self._client_info.note("denied", f"resolve {service}")
-            # A proxy that watches everything would connect to every service in the graph.
-            self._list(set(self._services) if len(self._services) <= SERVICES_MAX else set())
-            self._is_recorded = False
-        # Until a client has accepted the new endpoints, its earlier stream stands for it.
-        resumption = endpoints.resumption
-        if not self._is_recorded and (resumption is None or resumption.is_confirmed):
-            self._is_recorded = True
-            self._registry.xds_clients.put(
-                self._id, self._identity, self._name, self._services, is_resumed=bool(resumption)
-            )
+            self._list(set(self._services) if len(self._services) <= _PROXY_SERVICES else set())
 
     def _list(self, services: set[ServiceName]) -> None:
         consumers = self._registry.node.observers.consumers
@@ -83,9 +73,8 @@ class XdsConsumer:
         )
 
     def end(self, *, is_cut_off: bool) -> None:
-        """Handle the end of the stream. A client that is cut off keeps calling its endpoints."""
+        """Handle the end of the stream. Running drains count a cut-off client as unconfirmed."""
         self._list(set())
-        self._registry.xds_clients.end(self._id, is_cut_off=is_cut_off)
         self._services.clear()
-        if self._stream.endpoints is not None:
+        if self._stream.endpoints is not None and not is_cut_off:
             self._stream.endpoints.waive_receipts()

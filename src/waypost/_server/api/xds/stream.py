@@ -166,7 +166,6 @@ class Subscription(Generic[_Sent]):
         "names",
         "outstanding",
         "owes",
-        "resumption",
         "sent",
         "size",
         "wildcard",
@@ -207,8 +206,6 @@ class Subscription(Generic[_Sent]):
         self._receipts: set[Receipt] = set()
         self._rejected: set[str] = set()
         """The names whose latest response the client has rejected."""
-        self.resumption: Receipt | None = None
-        """The receipt for the endpoints from an earlier stream, if the client had any."""
         self._service_changes: dict[ServiceName, bool] = {}
 
     def add(self, names: Iterable[str]) -> None:
@@ -234,8 +231,6 @@ class Subscription(Generic[_Sent]):
         """Record the resources that the client has kept from an earlier stream."""
         if self.kind == EDS:
             self._inherited = dict.fromkeys(self.names.keys() & names)
-            if self._inherited:
-                self.resumption = Receipt(self._inherited, self._receipts, lambda: None)
 
     def take_service_changes(self) -> dict[ServiceName, bool]:
         """Return the services whose endpoints were added (True) or dropped since the last call."""
@@ -258,7 +253,7 @@ class Subscription(Generic[_Sent]):
                 each.confirm()
 
     def waive_receipts(self) -> None:
-        """Stop the waits for this subscription, because its stream has ended."""
+        """Stop the waits for this subscription, because its client has left."""
         for each in list(self._receipts):
             each.confirm()
 

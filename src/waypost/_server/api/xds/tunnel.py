@@ -101,7 +101,7 @@ class Tunnel:
     async def leave(self) -> None:
         """Notify the node that the client has left, and wait briefly until the node has closed.
 
-        Otherwise, the node would count the client as cut off, and drains would wait for it.
+        Otherwise, a running drain would count the client as unconfirmed.
         """
         with contextlib.suppress(Unavailable, OSError, TimeoutError):
             async with asyncio.timeout(_LEAVE_S):

@@ -67,7 +67,6 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView
 from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.registry.xds_clients import XdsClients
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import (
     Denied,
@@ -131,7 +130,6 @@ class NodeRegistry:
         self.connection_tracker = ConnectionTracker(
             limits or Limits(), self.files, node.clock, node
         )
-        self.xds_clients = XdsClients(node)
         self.backups = Backups()
         self.metrics = MetricSources()
         if sites is not None:
@@ -320,8 +318,7 @@ class NodeRegistry:
         """Mark an instance as draining, and wait until every watcher has acknowledged the change.
 
         The wait times out after ``deadline_ms``. The result includes the number of watchers that
-        did not acknowledge the change in time, and the nodes that could not be asked. An xDS client
-        that is cut off counts as such a watcher.
+        did not acknowledge the change in time, and the nodes that could not be asked.
         """
         await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
         # Wait for the revision at which the instance last changed, not the revision of this write.
@@ -329,7 +326,6 @@ class NodeRegistry:
         # the write's revision.
         revision = self.visible().record(service, instance_id).revision
         watches, peers = self.node.observers.watches, self.node.peers
-        ends_s = asyncio.get_running_loop().time() + deadline_ms / 1000
         remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms))
         try:
             # Count the local watchers now. A task would start too late to count a blocking query,
@@ -338,9 +334,7 @@ class NodeRegistry:
             others = await remote
         finally:
             remote.cancel()
-        left_s = ends_s - asyncio.get_running_loop().time()
-        cut_off = await self.xds_clients.wait_for(service, left_s)
-        watchers, unseen = watchers + others.watchers + cut_off, unseen + others.unseen + cut_off
+        watchers, unseen = watchers + others.watchers, unseen + others.unseen
         return Drained(revision, watchers, unseen, others.unreached)
 
     async def undrain(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:

@@ -1,26 +1,22 @@
-"""A drain waits for xDS clients, including those that have lost their streams."""
+"""A drain waits for the xDS clients that have a stream."""
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import grpc.aio
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 from google.rpc import status_pb2
-from msgspec.structs import replace
 
-from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import act_as, token_for
-from waypost._protocol.identities import ANYONE, Grants, sha256_of
+from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.xds import server as xds_server
 from waypost._server.api.xds.resources import EDS
-from waypost._server.registry import xds_clients
 
 LONG_MS = int(TIMEOUT_S * 1000)
 
@@ -45,14 +41,12 @@ class Client:
 
 
 @contextlib.asynccontextmanager
-async def connect(
-    server: LocalServer, *names: str, version: str = "", identity: str = ""
-) -> AsyncIterator[Client]:
+async def connect(server: LocalServer, *names: str, identity: str = "") -> AsyncIterator[Client]:
     metadata = [("x-consul-token", token_for(identity))] if identity else []
     async with grpc.aio.insecure_channel(server.addresses["xds"]) as channel:
         method = channel.stream_stream(f"/{xds_server.SERVICE}/StreamAggregatedResources")
         client = Client(method(metadata=metadata), names)
-        await client.send(version_info=version)
+        await client.send()
         await client.accept()
         yield client
 
@@ -71,12 +65,20 @@ async def drain(
     return drained.watchers, drained.unseen
 
 
+async def begin_drain(server: LocalServer, deadline_ms: int) -> asyncio.Task[tuple[int, int]]:
+    """Start a drain, and return once it is waiting for a client that does not confirm."""
+    task = asyncio.create_task(drain(server, deadline_ms))
+    await asyncio.sleep(0)
+    assert await drain(server) == (1, 1)
+    return task
+
+
 def consumers(server: LocalServer) -> list[tuple[str, str]]:
     return [(e.consumer, e.service) for e in server.node.observers.consumers.dependencies()]
 
 
 async def allow(server: LocalServer, name: str, grants: Grants) -> None:
-    token_hash = b"" if name == ANYONE else sha256_of(token_for(name))
+    token_hash = sha256_of(token_for(name))
     request = AccessRequest("allow", name, grants, token_hash, replaces=True)
     await server.features.identities.handle(request)
 
@@ -131,15 +133,15 @@ async def test_client_is_a_consumer_until_it_leaves(server: LocalServer) -> None
     assert await drain(server) == (0, 0)
 
 
-async def test_client_that_ends_without_an_ack_is_cut_off(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_stream_that_ends_during_a_drain_fails_it_only_after_silence(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch, is_silent: bool
 ) -> None:
-    monkeypatch.setattr(xds_server, "_UNANSWERED_S", 0)
+    monkeypatch.setattr(xds_server, "_UNANSWERED_S", 0 if is_silent else TIMEOUT_S)
     async with connect(server, "web"):
-        await drain(server)
-    await wait_until(lambda: not consumers(server), "the stream ends")
+        task = await begin_drain(server, 1_000 if is_silent else LONG_MS)
 
-    assert await drain(server) == (1, 1)
+    assert await task == (1, int(is_silent))
 
 
 async def test_denied_client_is_logged_and_delays_no_drain(
@@ -156,157 +158,12 @@ async def test_denied_client_is_logged_and_delays_no_drain(
         assert await drain(server, service="pay") == (0, 0)
 
 
-@pytest.mark.parametrize("others", [0, xds_clients.SERVICES_MAX])
-async def test_client_that_the_node_disconnects_is_cut_off_until_it_resumes(
-    server: LocalServer, others: int
-) -> None:
-    await server.register("pay", "a")
+async def test_disconnected_client_fails_only_the_running_drain(server: LocalServer) -> None:
     await secure(server)
-    await allow(server, "shop", Grants(resolve=("web*",)))
-    names = ("web", *(f"web{number}" for number in range(others)))
-    async with connect(server, *names, identity="shop") as client:
-        await allow(server, "shop", Grants(resolve=("web*", "more")))
-        await client.call.code()
-    assert await drain(server) == (1, 1)
-    assert await drain(server, service="pay") == (0, 0)
+    async with connect(server, "web", identity="shop"):
+        task = await begin_drain(server, 1_000)
+        await allow(server, "shop", Grants(resolve=("web", "more")))
+        await wait_until(lambda: not consumers(server), "the node has ended the stream")
 
-    async with connect(server, "web", identity="shop"):  # Another process with the same name.
-        assert (await drain(server, 200))[1] == 1
-    async with connect(server, "web", identity="shop", version="earlier"):
-        assert (await drain(server, LONG_MS))[1] == 0
-
-
-async def test_cut_off_client_is_forgotten(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(xds_clients, "REMEMBERED_MS", 100)
-    monkeypatch.setattr(xds_clients, "_RENEWAL_MS", 20)
-    table = server.registry.xds_clients
-    table.put("stream", "", "frontend", ["web"])
-    table.end("stream", is_cut_off=True)
-
-    assert await drain(server, LONG_MS) == (0, 0)
-    await wait_until(lambda: not table._clients, "the table is empty")
-
-
-async def test_client_without_a_token_delays_only_the_drains_that_it_may_see(
-    server: LocalServer,
-) -> None:
-    await server.register("pay", "a")
-    await secure(server)
-    await allow(server, ANYONE, Grants(resolve=("web*",)))
-    table = server.registry.xds_clients
-    table.put("stream", "", "", [f"web{n}" for n in range(xds_clients.SERVICES_MAX + 1)])
-    table.end("stream", is_cut_off=True)
-
-    assert (await drain(server), await drain(server, service="pay")) == ((1, 1), (0, 0))
-
-
-@pytest.mark.parametrize("greedy", ["greedy", "pod-{}@greedy"], ids=["identity", "trust rule"])
-async def test_tenant_with_many_streams_displaces_only_its_own(
-    server: LocalServer, monkeypatch: pytest.MonkeyPatch, greedy: str
-) -> None:
-    monkeypatch.setattr(xds_clients, "CLIENTS_MAX", 3)
-    table = server.registry.xds_clients
-    for number, identity in enumerate(["shop", *map(greedy.format, range(9))]):
-        table.put(str(number), identity, "", ["web" if identity == "shop" else "own"])
-        table.end(str(number), is_cut_off=True)
-    await wait_until(lambda: len(table._clients) == 3, "the table shrinks")
-
-    assert await drain(server) == (1, 1)
-
-
-async def test_client_that_has_lost_two_streams_resumes_both(server: LocalServer) -> None:
-    table = server.registry.xds_clients
-    table.put("second", "", "frontend", ["web"], is_resumed=True)
-    table._clients["second"] = replace(table._clients["second"], run="stopped")
-    table.put("first", "", "frontend", ["web"])
-    table.end("first", is_cut_off=True)
-    assert await drain(server) == (2, 2)
-
-    table.put("third", "", "frontend", ["web"], is_resumed=True)
-
-    assert await drain(server, LONG_MS) == (0, 0)
-
-
-@pytest.mark.parametrize("processes", [1, 2])
-async def test_client_resumes_before_its_second_node_counts_as_stopped(
-    server: LocalServer, processes: int
-) -> None:
-    table = server.registry.xds_clients
-    for number in range(processes):
-        table.put(f"first {number}", "", "frontend", ["web"])
-        table.end(f"first {number}", is_cut_off=True)
-    table.put("second", "", "frontend", ["web"], is_resumed=True)
-    table._clients["second"] = replace(table._clients["second"], run="dying")
-    table._heard["b"] = "dying", server.node.clock()
-    table.put("third", "", "frontend", ["web"], is_resumed=True)
-    table._find_predecessors()
-
-    table._heard.clear()
-    for _ in range(3):
-        table._find_predecessors()
-
-    assert await table.wait_for("web", 0) == processes - 1
-
-
-@pytest.mark.parametrize("processes", [1, 2])
-async def test_two_nodes_replace_the_same_stream(server: LocalServer, processes: int) -> None:
-    table = server.registry.xds_clients
-    for number in range(processes):
-        table.put(f"first {number}", "", "frontend", ["web"])
-        table.end(f"first {number}", is_cut_off=True)
-    table.put("third", "", "frontend", ["web"], is_resumed=True)
-    table._find_predecessors()
-
-    # A node that has stopped since had made the same choice for the stream in between.
-    table._merge([replace(table._clients["third"], id="second", run="stopped")])
-    for _ in range(3):
-        table._find_predecessors()
-
-    assert await table.wait_for("web", 0) == processes - 1
-
-
-async def test_client_cannot_resume_the_stream_of_another_identity(server: LocalServer) -> None:
-    table = server.registry.xds_clients
-    table.put("first", "shop", "frontend", ["web"])
-    table.end("first", is_cut_off=True)
-    table.put("forged", "other", "frontend", ["own"], is_resumed=True)
-    await wait_until(lambda: not table._is_seeking, "the node has sought a predecessor")
-
-    assert await drain(server) == (1, 1)
-
-
-async def test_restarted_node_remembers_its_clients(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, "a") as cluster:
-        cluster.server_options["a"] = {"xds_port": 0}
-        await cluster.start()
-        await cluster.up["a"].register("web", "a")
-        async with connect(cluster.up["a"], "web"):
-            await wait_until((tmp_path / "a" / xds_clients.FILE).exists, "the table is saved")
-            await cluster.kill("a")
-        await cluster.start()
-
-        assert await drain(cluster.up["a"]) == (1, 1)
-
-
-async def test_other_nodes_remember_the_clients_of_a_node_that_died(tmp_path: Path) -> None:
-    async with Cluster(tmp_path) as cluster:
-        cluster.server_options = {name: {"xds_port": 0} for name in "ab"}
-        await cluster.start()
-        await cluster.up["a"].register("web", "a")
-        async with connect(cluster.up["a"], "web"):
-            tables = [cluster.up[name].registry.xds_clients for name in "bc"]
-            await wait_until(lambda: all(each._clients for each in tables), "the others know it")
-            await cluster.kill("a")
-        (tmp_path / "a" / xds_clients.FILE).unlink(missing_ok=True)  # As on a diskless node.
-        await cluster.start("a")
-
-        async def counts_it(name: str) -> bool:
-            return await drain(cluster.up[name]) == (1, 1)
-
-        await wait_until(lambda: counts_it("c"), "a node without xDS waits for the client")
-        await wait_until(lambda: counts_it("a"), "the restarted node waits for the client")
-
-        async with connect(cluster.up["b"], "web", version="earlier"):
-            assert (await drain(cluster.up["c"], LONG_MS))[1] == 0
+    assert await task == (1, 1)
+    assert await drain(server) == (0, 0)
