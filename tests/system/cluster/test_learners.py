@@ -14,7 +14,7 @@ from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._server.cluster import peer_nodes
-from waypost._server.cluster.peer_nodes import NEAR_NS
+from waypost._server.cluster.learners import MISSING_NS, NEAR_NS
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import PeerLink, Peers
@@ -122,6 +122,21 @@ async def test_drain_names_a_learner_that_only_other_members_reach(
         return (await node.peers.all_seen("orders", 0, 1_000)).unreached == ("d",)
 
     await wait_until(names_the_learner)
+    await asyncio.sleep(MISSING_NS / 1e9)
+    assert await names_the_learner()
+
+
+async def test_drain_names_a_dead_member_only_until_its_clients_have_moved(
+    cluster: Cluster,
+) -> None:
+    peers = cluster.up["a"].node.peers
+    await asyncio.sleep(10)  # The time must count from the last contact, not from the start.
+    await cluster.kill("c")
+
+    await asyncio.sleep(MISSING_NS / 1e9 - 5)
+    assert (await peers.all_seen("orders", 0, 1_000)).unreached == ("c",)
+    await asyncio.sleep(10)
+    assert (await peers.all_seen("orders", 0, 1_000)).unreached == ()
 
 
 async def test_learner_renews_a_lease_that_another_learner_owns(cluster: Cluster) -> None:

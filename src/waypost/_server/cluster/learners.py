@@ -21,10 +21,10 @@ The zones of a region are a few milliseconds apart. A learner in another region 
 that are configured with its address.
 """
 MISSING_NS: Final = 60_000_000_000
-"""How long a learner that has stopped reporting may still have clients.
+"""How long a node that has fallen silent may still have clients.
 
-Its clients need a few seconds to move. The time must be limited, because nothing removes a learner
-that has crashed.
+Python clients and agents move within seconds. The rest allows for clients that wait for a keepalive
+to time out.
 """
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable
 
 import msgspec
 
@@ -11,7 +11,7 @@ from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._protocol.versions import Build
 from waypost._protocol.wire import ClusterRequest, ClusterState, Drained, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
-from waypost._server.cluster.learners import NEAR_NS, Learners
+from waypost._server.cluster.learners import MISSING_NS, NEAR_NS, Learners
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
@@ -44,7 +44,7 @@ from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, Waypo
 log = logging.getLogger("waypost.cluster")
 
 _decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int]).decode
-_decode_drained = msgspec.msgpack.Decoder(Drained).decode
+_decode_seen = msgspec.msgpack.Decoder(tuple[int, int, list[str]]).decode
 
 
 class Cluster:
@@ -73,6 +73,7 @@ class Cluster:
         self._node = node
         self._engine = engine
         self._clock = clock
+        self._started_ns = clock()
         self._addresses = addresses
         self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
         self.calls = PeerCalls(self.peers.send, self.name_of)
@@ -173,25 +174,35 @@ class Cluster:
         """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
         A node that is not connected is reported instead of awaited. Otherwise, every drain would
-        last until its deadline while one node is down.
+        last until its deadline while one node is down. After ``MISSING_NS`` its clients have moved,
+        so it is reported only if another node is still connected to it.
         """
-        connected = list(self.peers.present)
-        absent = self.serving - {self._me.name, *(hello.name for hello in connected)}
-        results = await asyncio.gather(
-            *(self._seen_at(peer, service, revision, deadline_ms) for peer in connected)
-        )
-        return _total(Drained(revision, 0, 0, tuple(absent)), results)
-
-    async def _seen_at(
-        self, peer: PeerHello, service: str, revision: int, deadline_ms: int
-    ) -> Drained:
         body = peer_frames.encode((service, revision, deadline_ms))
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
-        try:
-            return _decode_drained(await self.calls.call(peer.nid, SEEN, body, within_s))
-        except WaypostError as error:
-            log.info("A peer did not confirm the drain of %s: %s", service, error)
-            return Drained(revision, 0, 0, (peer.name,))
+        connected, since_ns = list(self.peers.present), self._clock() - MISSING_NS
+        absent = self.serving - {self._me.name, *(hello.name for hello in connected)}
+        unreached = {
+            name for name in absent if max(self._started_ns, self.last_contact_ns(name)) > since_ns
+        }
+
+        async def count_at(peer: PeerHello) -> tuple[int, int]:
+            try:
+                response = await self.calls.call(peer.nid, SEEN, body, within_s)
+            except WaypostError as error:
+                log.info("A peer did not confirm the drain of %s: %s", service, error)
+                unreached.add(peer.name)
+                return 0, 0
+            watchers, unseen, its_peers = _decode_seen(response)
+            unreached.update(absent.intersection(its_peers))
+            return watchers, unseen
+
+        counts = await asyncio.gather(*map(count_at, connected))
+        return Drained(
+            revision,
+            watchers=sum(watchers for watchers, _ in counts),
+            unseen=sum(unseen for _, unseen in counts),
+            unreached=tuple(sorted(unreached)),
+        )
 
     async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         service, revision, deadline_ms = _decode_drain(body)
@@ -200,7 +211,7 @@ class Cluster:
         await self._node.barrier()
         watches = self._node.observers.watches
         watchers, unseen = await watches.all_seen(service, revision, deadline_ms / 1000)
-        return peer_frames.encode(Drained(revision, watchers, unseen, ()))
+        return peer_frames.encode((watchers, unseen, [hello.name for hello in self.peers.present]))
 
     def members(self) -> list[MemberView]:
         return self.membership.state().members
@@ -417,14 +428,3 @@ class _Channel:
 
     def broadcast(self, body: bytes) -> None:
         self._cluster.broadcast(self._method, body)
-
-
-def _total(own: Drained, others: Sequence[Drained]) -> Drained:
-    """Add up the results of a drain on several nodes."""
-    results = [own, *others]
-    return Drained(
-        own.revision,
-        watchers=sum(each.watchers for each in results),
-        unseen=sum(each.unseen for each in results),
-        unreached=tuple(sorted({name for each in results for name in each.unreached})),
-    )
