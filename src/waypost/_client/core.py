@@ -29,7 +29,7 @@ from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.namespace import DefaultNamespace
 from waypost._client.options import ConnectOptions
 from waypost._client.pauses import PauseDetector
-from waypost._client.registration import Registration
+from waypost._client.registration import Registration, drain_to_stop
 from waypost._client.request_sender import RequestSender
 from waypost._client.rng import random
 from waypost._client.service import LiveService
@@ -406,6 +406,6 @@ def open_core(
 
 async def _drained(registration: Registration, deadline: float) -> None:
     try:
-        await registration.drain(deadline)
+        await drain_to_stop(registration, deadline)
     except WaypostError as error:  # A failed drain must not prevent deregistration.
         log.warning("Could not drain %s. %s", registration.instance.id, error)

@@ -167,6 +167,10 @@ class Registration:
             Denied: The token may not drain this instance.
             Unavailable: The registry did not respond in time.
         """
+        return await self._drain(deadline, is_stopping=False)
+
+    @on_client_loop
+    async def _drain(self, deadline: float, *, is_stopping: bool) -> wire.Drained:
         await self._session.settle(self._desired)
         self._session.desired_state.assume(self._desired, "draining", WHY_DRAINING)
         if not self._session.registers:
@@ -174,12 +178,17 @@ class Registration:
         instance = self.instance
         try:
             drained = await self._session.drain(
-                instance.service, instance.id, deadline, instance.incarnation
+                instance.service,
+                instance.id,
+                deadline,
+                instance.incarnation,
+                is_stopping=is_stopping,
             )
         except Superseded:
             if self.instance.id == instance.id:
                 raise
-            return await self.drain(deadline)  # The instance has got a secondary id meanwhile.
+            # The instance has got a secondary id meanwhile.
+            return await self._drain(deadline, is_stopping=is_stopping)
         if drained.unreached:
             log.warning(
                 "Consumers on unreachable nodes (%s) could not confirm the drain of %s/%s, and may "
@@ -434,3 +443,8 @@ class RegistrationRequest:
             )
             return False
         return True
+
+
+async def drain_to_stop(registration: Registration, deadline_s: float) -> wire.Drained:
+    """Drain the instance of a stopping provider, without a wait if it is its service's last one."""
+    return await registration._drain(deadline_s, is_stopping=True)  # pyright: ignore[reportPrivateUsage]

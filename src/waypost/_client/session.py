@@ -193,10 +193,18 @@ class ClientSession:
             live_view.settle(at_any_cost=True)
 
     async def drain(
-        self, service: ServiceName, instance_id: InstanceId, deadline_s: float, incarnation: int = 0
+        self,
+        service: ServiceName,
+        instance_id: InstanceId,
+        deadline_s: float,
+        incarnation: int = 0,
+        *,
+        is_stopping: bool = False,
     ) -> wire.Drained:
         """Drain an instance. A nonzero ``incarnation`` must match the registered incarnation."""
-        request = wire.Drain(service, instance_id, round(deadline_s * 1000), incarnation)
+        request = wire.Drain(
+            service, instance_id, round(deadline_s * 1000), incarnation, is_stopping
+        )
         body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
         drained = wire.decode_drained(body)
         self.channel.saw(drained.revision)

@@ -637,6 +637,8 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deadline_ms: int = 10_000
     incarnation: int = 0
     """The incarnation number that the instance must have, or 0 to skip this check."""
+    is_stopping: bool = False
+    """True to skip the wait if no other instance can take the calls, which fail until a restart."""
 
 
 class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -654,6 +656,8 @@ class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of watching clients that did not acknowledge the drain before the deadline."""
     unreached: tuple[str, ...]
     """The names of the nodes that could not be asked. Their watchers, if any, are not counted."""
+    is_last: bool = False
+    """True if no watcher was asked, because the service's last usable instance is stopping."""
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True, gc=False):

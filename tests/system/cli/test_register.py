@@ -248,7 +248,8 @@ def test_program_is_drained_before_it_gets_the_signal(
         provider.wait_for_stderr("Registered gentle/p1")
         consumer = registry.service("gentle")
         consumer.ready()
-        result = provider.stop()
+        with registry.register("gentle", port=9, id="p2"):
+            result = provider.stop()
 
     assert result.code == 7  # The program's exit code.
     assert [line[0] for line in program.output_lines()] == ["listening", "draining"]

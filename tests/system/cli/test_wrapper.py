@@ -311,8 +311,9 @@ def test_stop_signal_option_is_sent_after_the_drain(
             wait_for_program(provider, program, "named")
             consumer = registry.service("named")
             consumer.ready()
-            provider.send_signal(sent)
-            result = provider.wait()
+            with registry.register("named", port=9):
+                provider.send_signal(sent)
+                result = provider.wait()
 
         assert "Drained, confirmed by 1 of 1 watcher" in result.err
         assert result.code == 128 + signal.SIGQUIT
@@ -355,9 +356,20 @@ def test_slow_program_is_registered_once_it_listens(
         assert provider.stop().code == 0
 
 
-def test_program_keeps_serving_during_linger(cli: Cli, server: str, program: Program) -> None:
+def test_last_instance_does_not_linger(cli: Cli, server: str, program: Program) -> None:
+    with cli.start(
+        *program.arguments("last", "simple", "--linger", "1h"), server=server
+    ) as provider:
+        wait_for_program(provider, program, "last")
+
+        assert "Drained at once" in provider.stop().err
+
+
+def test_program_keeps_serving_during_linger(
+    cli: Cli, server: str, registry: BlockingRegistry, program: Program
+) -> None:
     arguments = program.arguments("linger", "simple", "--linger", "1h")
-    with cli.start(*arguments, server=server) as provider:
+    with cli.start(*arguments, server=server) as provider, registry.register("linger", port=9):
         wait_for_program(provider, program, "linger")
         provider.send_signal(signal.SIGTERM)
         provider.wait_for_stderr("Drained")

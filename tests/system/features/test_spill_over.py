@@ -158,6 +158,15 @@ async def test_second_address_of_a_site_adds_no_duplicates(network: SiteNetwork)
 
 
 @pytest.mark.virtual_time
+async def test_instance_is_not_the_last_if_its_calls_can_spill_over(network: SiteNetwork) -> None:
+    a, _, _ = await network.pair()
+    for service, is_last in {"orders": False, "local": True}.items():
+        await a.register(service, "near", host="127.0.0.2")
+
+        assert (await a.registry.drain(service, "near", 0, is_stopping=True)).is_last == is_last
+
+
+@pytest.mark.virtual_time
 async def test_drain_waits_for_the_links_of_other_sites(network: SiteNetwork) -> None:
     a, b, _ = await network.pair()
     drained = await b.registry.drain("orders", "far", 60_000)

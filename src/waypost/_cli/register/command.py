@@ -36,7 +36,7 @@ from waypost._cli.options import (
     pair,
 )
 from waypost._cli.register import child
-from waypost._cli.register.load import ProgramLoad
+from waypost._cli.register.load import PAUSE_S, SHORT_PAUSE_S, ProgramLoad
 from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client import signals
@@ -46,7 +46,7 @@ from waypost._client.core import VERSION_VARIABLE
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
 from waypost._client.options import NOT_REGISTERED, REGISTER_VARIABLE
-from waypost._client.registration import note_crash
+from waypost._client.registration import drain_to_stop, note_crash
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 
@@ -518,26 +518,30 @@ class _Provider:
 
     async def _finish_requests(self, registry: waypost.Registry) -> None:
         deadline_s = monotonic() + self._drain_s + self._linger_s
-        if self._registration is not None:
-            await self._drain(registry, self._registration)
+        is_last = self._registration is not None and await self._drain(registry, self._registration)
         if self._program is not None:
-            await self._load.wait_until_idle(deadline_s)
+            await self._load.wait_until_idle(deadline_s, SHORT_PAUSE_S if is_last else PAUSE_S)
 
-    async def _drain(self, registry: waypost.Registry, registration: waypost.Registration) -> None:
+    async def _drain(self, registry: waypost.Registry, registration: waypost.Registration) -> bool:
+        """Drain the instance. Return True if it is known to be the last one of its service."""
         try:
             async with asyncio.timeout(PROBE_S):
                 await registry.status()
-            drained = await registration.drain(self._drain_s)
+            drained = await drain_to_stop(registration, self._drain_s)
         except WaypostError as error:
             warn(f"The instance was not drained. {error}")
-            return
+            return False
         except TimeoutError:
             warn("The instance was not drained because the registry is not responding.")
-            return
+            return False
+        if drained.is_last:
+            self._report("drained", "Drained at once, because no other instance can take calls.")
+            return True
         confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
         self._report("drained", f"Drained, {confirmation}.")
         if self._program is not None:
             await asyncio.sleep(self._linger_s)
+        return False
 
     def _report(self, event: str, text: str) -> None:
         """Print an event, ignoring write errors so that a closed pipe is not fatal."""

@@ -35,6 +35,8 @@ PAUSE_S: Final = 4.0
 An idle keep-alive connection delays a shutdown for up to this long. The value covers the usual
 pauses of a stream, and is less than half of the 10 seconds that ``docker stop`` waits.
 """
+SHORT_PAUSE_S: Final = 2 * SCRAPE_S
+"""Replaces ``PAUSE_S`` if the metrics show no request, or if new calls fail during the wait."""
 PROGRESS_S: Final = 5.0
 """The interval between progress messages, which keeps a whole shutdown to a few lines."""
 KEY_VARIABLE: Final = "LLAMA_API_KEY"
@@ -92,10 +94,13 @@ class ProgramLoad:
                 latest = LoadReport(instance.service, instance.id, open=count)
                 await asyncio.sleep(SCRAPE_S)
 
-    async def wait_until_idle(self, deadline_s: float) -> None:
-        """Wait until no request is in flight, or until the monotonic time ``deadline_s``."""
+    async def wait_until_idle(self, deadline_s: float, pause_s: float) -> None:
+        """Wait until no request is in flight, or until the monotonic time ``deadline_s``.
+
+        Without metrics, a response that sends nothing for ``pause_s`` counts as complete.
+        """
         progress_s = 0.0
-        while (remaining := await self._in_flight()) is not None:
+        while (remaining := await self._in_flight(pause_s)) is not None:
             if (left_s := deadline_s - monotonic()) <= 0:
                 warn(
                     f"Stopping the program with {remaining}, so responses may be cut. Increase "
@@ -110,7 +115,7 @@ class ProgramLoad:
                 )
             await asyncio.sleep(min(SCRAPE_S, left_s))
 
-    async def _in_flight(self) -> str | None:
+    async def _in_flight(self, pause_s: float) -> str | None:
         """Describe the requests in flight, or return None if there are none."""
         count = None
         if self._metrics:
@@ -122,7 +127,7 @@ class ProgramLoad:
                 return "an unknown number of requests in flight"
         # The metrics omit a request that is still being parsed, and a response that is generated
         # but not yet sent.
-        busy = self._count_busy(PAUSE_S if count is None else 2 * SCRAPE_S)
+        busy = self._count_busy(pause_s if count is None else SHORT_PAUSE_S)
         if busy is None and count is None:
             warn(
                 "Cannot see the program's requests in flight on this system. Use --linger to give "

@@ -37,6 +37,7 @@ from waypost._client.readiness import follow_readiness
 from waypost._client.registration import (
     Registration,
     RegistrationRequest,
+    drain_to_stop,
     note_crash,
     refusal_of,
     request_of,
@@ -521,21 +522,24 @@ class ServerRegistration:
             self._keep_registered(registry, found, workers)
             workers.note(None)
             ends_s = monotonic() + self._drain_s + self._linger_s
-            client_loop_of(registry).wait(self._drain(registry))
-            sleep(self._linger_s)  # Wait for requests that are already in transit.
+            is_last_instance = client_loop_of(registry).wait(self._drain(registry))
+            if not is_last_instance:
+                sleep(self._linger_s)  # Wait for requests that are already in transit.
             _comes_true(lambda: not has_unaccepted_connections(), ends_s - monotonic())
         return False
 
-    async def _drain(self, registry: Registry) -> None:
+    async def _drain(self, registry: Registry) -> bool:
+        """Drain the instance. Return True if it is known to be the last one of its service."""
         assert self._registration is not None
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await registry.status()
-            await self._registration.drain(self._drain_s)
+            return (await drain_to_stop(self._registration, self._drain_s)).is_last
         except (TimeoutError, WaypostError) as error:
             log.warning(
                 "Could not drain %s. %s", self.name, str(error) or "The registry did not respond."
             )
+            return False
 
 
 def pause_after(began_s: float) -> float:

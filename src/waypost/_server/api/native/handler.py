@@ -654,7 +654,13 @@ class RequestHandler:
         self._respond_later(
             frame_id,
             wire.DRAINED,
-            lambda: registry.drain(service, drain.id, drain.deadline_ms, drain.incarnation),
+            lambda: registry.drain(
+                service,
+                drain.id,
+                drain.deadline_ms,
+                drain.incarnation,
+                is_stopping=drain.is_stopping,
+            ),
         )
 
     def _verify(self, frame_id: int, verify: wire.Verify) -> None:

@@ -28,6 +28,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.offers import candidate_of
 from waypost._protocol.overrides import refuse_undrain_in_maintenance
 from waypost._protocol.wire import (
     ClusterRequest,
@@ -313,18 +314,27 @@ class NodeRegistry:
         return done.revision
 
     async def drain(
-        self, service: str, instance_id: str, deadline_ms: int, incarnation: int = 0
+        self,
+        service: str,
+        instance_id: str,
+        deadline_ms: int,
+        incarnation: int = 0,
+        *,
+        is_stopping: bool = False,
     ) -> Drained:
         """Mark an instance as draining, and wait until every watcher has acknowledged the change.
 
         The wait times out after ``deadline_ms``. The result includes the number of watchers that
-        did not acknowledge the change in time, and the nodes that could not be asked.
+        did not acknowledge the change in time, and the nodes that could not be asked. With
+        ``is_stopping``, the last usable instance does not wait, because its calls cannot move.
         """
         await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
         # Wait for the revision at which the instance last changed, not the revision of this write.
         # If the instance was already draining, the write changed nothing, so watchers never receive
         # the write's revision.
         revision = self.visible().record(service, instance_id).revision
+        if is_stopping and not self._may_have_usable_instance(service):
+            return Drained(revision, 0, 0, (), is_last=True)
         watches, peers = self.node.observers.watches, self.node.peers
         remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms))
         try:
@@ -336,6 +346,16 @@ class NodeRegistry:
             remote.cancel()
         watchers, unseen = watchers + others.watchers, unseen + others.unseen
         return Drained(revision, watchers, unseen, others.unreached)
+
+    def _may_have_usable_instance(self, service: str) -> bool:
+        sites = () if self._sites is None else self._sites.others.values()
+        catalogs = self.node.catalog, *(site.catalog for site in sites)
+        entries = filter(None, (each.services.by_name.get(service) for each in catalogs))
+        # Decoding a large service for each of its stopping instances would block the loop.
+        return any(
+            len(entry) > ITEMS_MAX or any(candidate_of(entry[key]).is_usable for key in entry)
+            for entry in entries
+        )
 
     async def undrain(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
         """Mark a draining instance as passing again. Do nothing if it is not draining.

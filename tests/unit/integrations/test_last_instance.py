@@ -1,0 +1,43 @@
+"""A stopping provider waits for its consumers only if another instance can take the calls."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from tests.support.nodes import running_server
+from tests.support.waiting import wait_until
+from tests.unit.integrations.test_readiness import is_ready, server
+from waypost.integrations._inbound import server_registration
+
+LINGER_S = 0.123
+
+
+@pytest.mark.parametrize(
+    ("other", "waits"),
+    [
+        (None, False),
+        ({"health": "draining"}, False),
+        ({"health": "critical"}, False),
+        ({"weight": 0}, False),
+        ({"health": "passing"}, True),
+    ],
+)
+async def test_hook_waits_only_beside_a_usable_instance(
+    monkeypatch: pytest.MonkeyPatch, other: dict[str, Any] | None, waits: bool
+) -> None:
+    async def confirm(service: str, _: float) -> tuple[int, int]:
+        confirmed.append(service)
+        return 1, 0
+
+    confirmed, sleeps = list[str](), list[float]()
+    async with running_server() as node, server(node.native_address, linger=LINGER_S) as hook:
+        node.node.observers.watches.relays.append(confirm)
+        if other is not None:
+            await node.register("orders", "other", host="127.0.0.2", **other)
+        await wait_until(is_ready, "the server is registered")
+        monkeypatch.setattr(server_registration, "sleep", sleeps.append)
+
+        await asyncio.to_thread(hook.stop, drain=True)
+
+    assert (bool(confirmed), LINGER_S in sleeps) == (waits, waits)
