@@ -119,7 +119,7 @@ groups:
         expr: max by (job) (waypost_agents{state="silent"}) > 0
         for: 30s
         labels: {severity: warning}
-        annotations: {summary: "An agent has stopped or cannot reach the registry.", runbook: "docs/how-to/runbook.md#waypostagentdown"}
+        annotations: {summary: "An agent has crashed or cannot reach the registry.", runbook: "docs/how-to/runbook.md#waypostagentdown"}
       - alert: WaypostBackupOverdue
         expr: waypost_problems{kind="BackupOverdue"} > 0
         for: 5m

@@ -191,6 +191,8 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The API that receives the registration sets this field. Nodes use it to decide whether they are
     allowed to connect to the check's target. See also ``BY_AGENT``.
     """
+    is_stopped: bool = False
+    """For an agent's session, whether its holder has stopped cleanly. It still expires on time."""
 
     @property
     def probe_timeout_ms(self) -> int:

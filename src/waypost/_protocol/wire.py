@@ -330,6 +330,8 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """True to remove the machine instead, which is forced if there is no ``run``."""
     failed_checks: list[bytes] | None = None
     """With ``has_lost_checks``, the ``check_hash`` of some failed checks, or None for all."""
+    is_stopping: bool = False
+    """True to record a clean stop instead, after which the session's expiry is not an error."""
 
 
 class AgentResults(msgspec.Struct, frozen=True, array_like=True, gc=False):

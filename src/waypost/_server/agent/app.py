@@ -178,6 +178,7 @@ class Agent:
             waiter.cancel()
         for task in done:
             task.result()
+        await self.session.report_stop()  # Not in ``stop``, which also runs after an error.
 
     async def stop(self) -> None:
         """Stop the agent. Its session stays open until it expires, so a restart is invisible."""

@@ -217,6 +217,14 @@ class AgentSession:
         self._lose_sync(_LEAVING)
         self.report_soon()
 
+    async def report_stop(self) -> None:
+        """Notify the registry that the agent stops on purpose, if a node responds promptly."""
+        if self._is_open and (connection := self.connection) is not None:
+            report = structs.replace(self._sender(), is_stopping=True)
+            with contextlib.suppress(TimeoutError, WaypostError):
+                async with asyncio.timeout(REPORT_S):  # A restart must fit into the session's TTL.
+                    await connection.request(wire.AGENT_REPORT, wire.encode(report))
+
     def is_current_for(self, request: Request) -> bool:
         """Return True if the session is open and no earlier request with this token is pending."""
         is_open = self._reconciled_s is not None and self.tunnels is not None

@@ -133,7 +133,7 @@ GROUPS: Final = {
         Definition(
             "waypost_agents",
             "gauge",
-            "Agents that are up, silent for less than 15 minutes, or gone for longer.",
+            "Agents that are up, silent, or gone (stopped, or silent for more than 15 minutes).",
             ("state",),
         ),
         Definition("waypost_sessions", "gauge", "Sessions that this node owns."),

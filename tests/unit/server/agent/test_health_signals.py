@@ -1,5 +1,6 @@
 """The nodes report agents that are down, and an agent's readiness tells the truth."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,21 @@ async def test_dead_agents_are_an_error_and_later_a_warning(
     for name in sessions:
         await server.request("/v1/catalog/deregister", method="PUT", json={"Node": name})
     await wait_until(lambda: not agent_problems(server), "the machines are forgotten")
+
+
+async def test_clean_stop_is_a_warning_and_a_later_crash_an_error(server: LocalServer) -> None:
+    stopping = asyncio.Event()
+    stopping.set()
+    async with running(server.native_address) as agent:
+        await agent.agent.run_until(stopping)
+    assert [each.is_alive for each in await agents.agents_of(server.node)] == [True]
+    await wait_until(lambda: agent_problems(server), "the session has expired")
+    assert set(agent_problems(server)) == {"warning"}
+
+    async with running(server.native_address):
+        await wait_until(lambda: not agent_problems(server), "the agent is back")
+    await wait_until(lambda: agent_problems(server), "the session has expired")
+    assert set(agent_problems(server)) == {"error"}
 
 
 async def test_agent_is_unready_while_it_has_no_registry(server: LocalServer) -> None:

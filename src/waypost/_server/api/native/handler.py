@@ -396,6 +396,7 @@ class RequestHandler:
         if kind == wire.AGENT_REPORT:
             report = _bounded(wire.decode_agent_report(body))
             work = agents.machines.leave if report.is_leaving else agents.report
+            work = agents.machines.note_stop if report.is_stopping else work
             self._respond_later(frame_id, wire.PIECE, partial(work, report), is_urgent=True)
         elif kind == wire.AGENT_RESULTS:
             batch = _bounded(wire.decode_agent_results(body))

@@ -75,7 +75,9 @@ class Machines:
                 return
             address = session.check.registered_from
             # A restored registry can list the predecessor of a process that has run for long.
-            is_successor = address == report.address and report.accepted_by != self._node.cluster
+            # So can a registry that has committed the predecessor's stop late.
+            is_newer = report.accepted_by != self._node.cluster or session.check.is_stopped
+            is_successor = address == report.address and is_newer
             if address and not is_successor:
                 raise Rejected(
                     f"Another agent at {address} already has the name {report.name!r}. Run one "
@@ -131,6 +133,15 @@ class Machines:
             )
         if session is None or not report.run or _is_held_by(session, report):
             await self._remove(RemoveMachine(name))
+
+    async def note_stop(self, report: wire.AgentReport) -> None:
+        """Record that an agent stops cleanly. The session of its next process replaces the mark."""
+        require_request(wire.AGENT_REPORT, "stop the agent of", report.name)
+        await self._node.barrier()
+        session = self.session_of(report.name)
+        if session is not None and _is_held_by(session, report):
+            check = structs.replace(session.check, is_stopped=True)
+            await self._write(PutCheck("", "", report.name, check))
 
     def _has_session(self, report: wire.AgentReport) -> bool:
         session = self.session_of(report.name)

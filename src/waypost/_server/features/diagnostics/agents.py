@@ -68,12 +68,13 @@ class AgentSurvey:
                 up += 1
             elif session is not None:
                 is_recent = now_ms - session.since_ms < SILENT_MS
-                (silent if is_recent else gone).append(session.node)
+                is_error = is_recent and not session.check.is_stopped
+                (silent if is_error else gone).append(session.node)
             yield
         self._up, self._silent, self._gone = up, sorted(silent), sorted(gone)
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield one problem for the silent agents, and one for those that are long gone."""
+        """Yield one problem for the silent agents, and one for the stopped or retired ones."""
         if self._node.is_cut_off:
             return
         if self._silent:
@@ -84,7 +85,7 @@ class AgentSurvey:
             yield NodeProblem("AgentDown", "error", message, "silent agents")
         if self._gone:
             message = (
-                f"The agent of {listed(self._gone)} has been down for more than "
+                f"The agent of {listed(self._gone)} was stopped, or has been down for more than "
                 f"{SILENT_MS // 60_000} minutes. Start it, or remove a retired machine with "
                 "'waypost force-leave'."
             )
