@@ -1008,7 +1008,7 @@ class Registry:
 
         Args:
             drain: If set, drain the instances first, and wait up to this many seconds for consumers
-                to confirm.
+                to confirm. The last usable instance of a service does not wait.
         """
         await self._core.close(drain)
 
