@@ -49,9 +49,9 @@ async def test_server_responds_while_it_drains(where: str) -> None:
     async with fleet(STARTS[where], 1) as replicas, caller("aiohttp") as call:
         (port,) = replicas.ports
         process = replicas.processes[port]
-        other = await replicas.client.register("orders", port=9)  # The last instance does not wait.
+        other = await replicas.client.register("orders", port=7)  # The last instance does not wait.
         (os.killpg if where == "every process" else os.kill)(process.pid, signal.SIGTERM)
-        await wait_until(lambda: replicas.serving == [9])
+        await wait_until(lambda: replicas.serving == [7])
 
         assert {each.health for each in replicas.records} == {"draining", "passing"}
         assert (await call("GET", f"http://127.0.0.1:{port}/")).status == 200

@@ -25,7 +25,8 @@ PROGRAM = """
     def report_health(*_):
         import waypost
         with waypost.connect(cache_dir=None) as registry:
-            (record,) = registry.resolve(os.environ["WAYPOST_SERVICE"], health="any").records
+            records = registry.resolve(os.environ["WAYPOST_SERVICE"], health="any").records
+        (record,) = (each for each in records if each.instance.id != "p2")
         with open(report, "a") as file:
             print(record.health, file=file)
         if behavior != "stubborn":

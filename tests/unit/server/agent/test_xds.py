@@ -318,10 +318,11 @@ async def test_node_ends_the_stream_of_a_silent_agent(
 async def test_stream_that_ends_during_a_drain_fails_it_unless_the_client_exits(
     server: LocalServer, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    await server.register("web", "a")
+    token = operator_token(server.node.operator_keys[0])
     async with client_of(agent) as client:
         await client.resolve("web")
-        task = await begin_drain(server, LONG_MS if end == "exit" else 1_000)
+        with using_principal(principal_of(server.node, token, is_local=False)):
+            task = await begin_drain(server, LONG_MS if end == "exit" else 1_000)
         if end == "silence":
             monkeypatch.setattr(front, "SILENT_S", -1)
         elif end == "agent's stop":
