@@ -86,7 +86,7 @@ from waypost.model import (
     validate_instance,
     validate_why,
 )
-from waypost.model._limits import NUMBER_MAX
+from waypost.model._limits import ITEMS_MAX, NUMBER_MAX
 
 
 class Registered(msgspec.Struct, frozen=True, gc=False):
