@@ -181,7 +181,7 @@ def _is_same(a: Record, b: Record) -> bool:
     return (
         a.instance == b.instance
         and a.health == b.health
-        and a.why == b.why
+        and (a.why, a.cause) == (b.why, b.cause)
         and a.suspect == b.suspect
         and a.silence == b.silence
     )
