@@ -172,7 +172,7 @@ def diff(before: dict[Key, Record], after: dict[Key, Record], revision: Revision
 
 
 def _down(record: Record, revision: Revision) -> Change:
-    last = msgspec.structs.replace(record, why="no longer registered")
+    last = msgspec.structs.replace(record, why="no longer registered", cause="")
     return Change(revision, "down", last, 0)
 
 
