@@ -127,6 +127,8 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     state = replace(before, output=output, is_silent=command.is_silent and may_be_silent)
     if before.status != command.status:
         state = replace(state, status=command.status, since_ms=catalog.now_ms)
+        if state.is_silent and is_agent_session(state):
+            _undo_evictions(catalog, state)
     if state != before:
         _set_state(catalog, command.node, record, states, state)
     if command.status != "critical":
@@ -269,6 +271,16 @@ def _owner(
             "instance before its checks.",
         )
     return record
+
+
+def _undo_evictions(catalog: Catalog, session: CheckState) -> None:
+    """Let the table decide again about the TTL checks that expired after an agent's last report."""
+    heard_ms = session.since_ms - session.check.ttl_ms
+    for key in catalog.nodes.on(session.node):
+        checked = catalog.checks.instances[key]
+        times_ms = [each.since_ms for each in checked.checks if each.is_silent]
+        if checked.is_evicted and min(times_ms, default=heard_ms) > heard_ms:
+            catalog.checks.store(key, replace(checked, is_evicted=False))
 
 
 def _is_of_another_agent(state: CheckState, check: Check) -> bool:

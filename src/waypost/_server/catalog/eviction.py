@@ -97,12 +97,12 @@ TABLE: Final = (
     ),
     TableRow("Its login was revoked", _EVICT, lambda c: c.is_revoked),
     TableRow(
+        "It was heard less than one lease ago", _KEEP, lambda c: c.silent_ms < c.silence.lease_ms
+    ),
+    TableRow(
         "It is the service's only usable instance, and its own TTL check has expired",
         _EVICT,
         lambda c: c.silence.source == "ttl" and c.service.size == 1 and is_resolvable(c.record),
-    ),
-    TableRow(
-        "It was heard less than one lease ago", _KEEP, lambda c: c.silent_ms < c.silence.lease_ms
     ),
     TableRow(
         "It is starting, draining, critical or in a lane",

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, worst
+from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, agent_session, worst
 from waypost._server.catalog.overlay import overlay
 from waypost.model import Health, InstanceKey, Revision, ServiceName, Silence
 
@@ -149,7 +149,11 @@ class CheckTable:
                 check = state.check
                 lease_ms = check.ttl_ms or check.interval_ms + check.probe_timeout_ms
                 is_ttl = check.kind == "ttl" and not state.node
-                return Silence("ttl" if is_ttl else "check", state.since_ms - lease_ms, lease_ms)
+                heard_ms = state.since_ms - lease_ms
+                if is_ttl and (session := agent_session(self.of_node(checked.node))):
+                    # The provider could not renew before its agent returned.
+                    heard_ms = max(heard_ms, session.since_ms)
+                return Silence("ttl" if is_ttl else "check", heard_ms, lease_ms)
         return None
 
     def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
