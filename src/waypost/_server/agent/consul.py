@@ -258,7 +258,7 @@ class ConsulProxy:
         failure = session.problem or failure
         # A refusal that is no revocation may come from a node that lags or from an old backup.
         is_refused = session.is_revoked or isinstance(session.refusal, Invalid | Rejected)
-        if entry is None or is_refused or session.is_leaving:
+        if entry is None or is_refused or session.is_leaving or session.replay.would_drop(entry):
             raise unreachable(failure)
         validate_checks(entry)
         self._journal.require_room(entry)

@@ -223,6 +223,10 @@ class Journal:
         """Return True if a listing from position ``mark`` may lack a check of an account."""
         return self._changed.get(tenant_of(account), 0) > mark
 
+    def has_pending_registration(self) -> bool:
+        entries = itertools.chain.from_iterable(each.values() for each in self._pending.values())
+        return any(each.kind in ("service", "check") and not each.is_removal for each in entries)
+
     def _has_room(self, entry: Entry) -> bool:
         before = self._entries.get(entry.key)
         growth = entry.size - (0 if before is None else before.size)

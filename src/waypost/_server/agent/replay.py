@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from waypost._log_limit import LogLimit
+from waypost._protocol.health_checks import abbreviated
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.wire import AgentEntries
 from waypost._server.agent.accounts import Accounts
@@ -68,6 +69,16 @@ class Replay:
             if until[0] > now_s or until[1] > mark
         }
         self._is_due.set()
+
+    def would_drop(self, entry: Entry) -> bool:
+        """Return True if an entry renews a check that is neither listed nor about to be."""
+        return (
+            entry.kind == "status"
+            and self._listed_mark > 0
+            and not self._listed.ttls_ms.get(abbreviated(entry.id))
+            and not self._journal.has_changed_since(self._listed_mark, entry.account)
+            and not self._journal.has_pending_registration()
+        )
 
     async def run(self) -> None:
         """Send the pending requests after each call of ``resume``, until the task is canceled."""

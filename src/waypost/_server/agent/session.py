@@ -145,7 +145,7 @@ class AgentSession:
         self._link = self.new_link()
         """The connection for results and accounts, whose requests and responses are small."""
         self.accounts = Accounts(self._account_of, default_token)
-        self._replay = Replay(journal, self.accounts, self.send, default_token, self._replayed)
+        self.replay = Replay(journal, self.accounts, self.send, default_token, self._replayed)
 
     @property
     def connection(self) -> Connection | None:
@@ -310,7 +310,7 @@ class AgentSession:
         self._channel.hurry(round(REPORT_S * 1000))
         self._channel.open(self)
         loops = self._keep_reporting(), self._keep_sending_results(), self._keep_reconciling()
-        tasks = list(map(asyncio.create_task, (*loops, self._replay.run())))
+        tasks = list(map(asyncio.create_task, (*loops, self.replay.run())))
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -460,7 +460,7 @@ class AgentSession:
                 self._lose_sync(_CATCHING_UP)
             if self._is_open and self._reconciled_s is None:
                 self._reconciled_s, self._why = time.monotonic(), _CATCHING_UP
-            self._replay.resume(listed, mark)
+            self.replay.resume(listed, mark)
             self._update_sync()
             listing_s = len(body or b"") / LISTED_BYTES_PER_S
             await asyncio.sleep(listing_s + len(self._journal) / RECONCILED_PER_S)

@@ -214,6 +214,7 @@ async def test_updates_of_unknown_checks_do_not_prolong_an_outage(
     server: LocalServer, relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cut(relay, agent)
+    await agent.register("pending")  # The agent accepts the updates, which may be for its checks.
     for number in range(20):
         await agent.put(f"agent/check/pass/unknown-{number}")
     report, reports = server.features.agents.report, []
@@ -297,3 +298,13 @@ async def test_write_during_a_node_shutdown_is_safe_to_repeat(
         with pytest.raises(NotSent):
             await agent.agent.session.send(Request("PUT", b"/v1/kv/key"))
         await agent.get("kv/key", 404)
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_renewal_of_an_unknown_check_fails(relay: Relay, agent: RunningAgent) -> None:
+    await agent.register("web", Check=TTL)
+    await wait_for_reconciliation(agent)
+    await cut(relay, agent)
+
+    await agent.put("agent/check/pass/service:web")
+    await agent.put("agent/check/pass/unknown", status=500)
