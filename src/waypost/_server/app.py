@@ -33,6 +33,7 @@ from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.checks.agent_sessions import AgentOperations
+from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.reachability import Reachability
@@ -136,6 +137,7 @@ def build_features(
     checks = CheckOperations(registry, check_runner, dialer.allowed)
     reachability = Reachability(dialer)
     SilentPorts(node, reachability)
+    ExpiredPorts(registry, reachability)
     issuers = TrustedIssuers(node)
     identities = IdentityOperations(registry, peers, issuers)
 

@@ -11,7 +11,7 @@ from tests.support.secured import administer, allow, connection_string_for
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._protocol.commands import PutCheck
-from waypost._protocol.health_checks import AGENT_SILENT, ALIVE, Check, CheckStatus
+from waypost._protocol.health_checks import ALIVE, Check, CheckStatus
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.diagnostics import agents
 
@@ -33,19 +33,19 @@ async def test_dead_agents_are_an_error_and_later_a_warning(
 ) -> None:
     check = Check(ALIVE, "", ttl_ms=3_600_000)
     sessions: dict[str, tuple[CheckStatus, str]] = {f"m{n}": ("critical", "") for n in range(7)}
-    sessions |= {"alive": ("passing", ""), "a-paused": ("passing", AGENT_SILENT)}
+    sessions |= {"alive": ("passing", "")}
     await server.registry.write([PutCheck("", "", n, check, *s) for n, s in sessions.items()])
 
     await wait_until(lambda: agent_problems(server), "the agents are reported")
-    assert "of a-paused, m0, m1, m2, m3 and 3 more." in agent_problems(server)["error"]
+    assert "of m0, m1, m2, m3, m4 and 2 more." in agent_problems(server)["error"]
     assert not server.node.problems.current(with_private=False)
     await server.request("/readyz")
 
     monkeypatch.setattr(agents, "SILENT_MS", 0)
     await wait_until(lambda: "warning" in agent_problems(server), "the machines count as retired")
-    assert "agent of a-paused." in agent_problems(server)["error"]
+    assert "error" not in agent_problems(server)
     metrics = (await server.request("/metrics")).text
-    for state, count in {"up": 1, "silent": 1, "gone": 7}.items():
+    for state, count in {"up": 1, "silent": 0, "gone": 7}.items():
         assert f'waypost_agents{{state="{state}"}} {count}' in metrics
 
     for name in sessions:

@@ -134,6 +134,8 @@ def _check_command(command: CheckCommand, checks_from: ChecksFrom) -> CheckComma
     if isinstance(command, PutCheck):
         (check,) = checks_from((command.check,))
         command = replace(command, check=check)
+    if isinstance(command, ReportCheck):
+        command = replace(command, is_silent=False)  # Only a node can observe a silence.
     if isinstance(command, PutNode | DropNode) or not command.service:
         return command
     return _with_canonical_service(command)

@@ -1,9 +1,8 @@
 """The registry's side of ``waypost agent``: sessions, and the results of the agents' checks.
 
 A session is the TTL check ``serfHealth`` of the agent's machine. Renewing it therefore writes
-nothing to the log. When it expires, the machine's instances become critical and its lock sessions
-end, as for any other node check. If many agents are silent, the instances only become suspect (see
-``ttl_checks``). ``machines`` decides which agent may have a session.
+nothing to the log. When it expires, the machine's lock sessions end and its instances are silent
+(see ``catalog.eviction``). ``machines`` decides which agent may have a session.
 
 A report, which renews the session, costs the same whatever runs on the machine, and uses none of
 the limits that results, listings and DNS queries count toward.
@@ -186,7 +185,7 @@ class AgentOperations:
         require_request(wire.AGENT_RESULTS, RUN_AGENT, batch.sender.name)
         self.machines.require_free_name(batch.sender)
         commands: list[Command] = [
-            msgspec.structs.replace(result, output=cut_output(result.output))
+            msgspec.structs.replace(result, output=cut_output(result.output), is_silent=False)
             for result in batch.results
             if self._runs_on(batch.sender.name, result)
         ]

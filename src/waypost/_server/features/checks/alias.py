@@ -5,6 +5,7 @@ checks already apply to every instance on that node.
 """
 
 from waypost._protocol.health_checks import CheckState, CheckStatus, alias_target, worst
+from waypost._server.catalog.leases import has_silent_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.checks.probe_result import ProbeResult
 
@@ -19,8 +20,9 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     owner = (catalog.service(state.service) or {}).get(state.id)
     is_suspect = record.suspect
     if held is not None and owner is not None and owner.instance.node == record.instance.node:
-        health, _ = worst(held.declared, "", held.checks)
-        is_suspect = is_suspect and not owner.suspect  # A silent agent makes both suspect.
+        counted = [each for each in held.checks if held.is_evicted or not each.is_silent]
+        health, _ = worst(held.declared, "", counted)
+        is_suspect = len(counted) < len(held.checks) or has_silent_session(record)
     status: CheckStatus = "critical"
     if health in ("passing", "warning") and not is_suspect:
         status = "passing" if health == "passing" else "warning"

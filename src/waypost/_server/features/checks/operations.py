@@ -19,6 +19,7 @@ from waypost._protocol.commands import (
     ReportCheck,
 )
 from waypost._protocol.health_checks import (
+    ALIVE,
     DIALLED_KINDS,
     Check,
     CheckStatus,
@@ -75,7 +76,7 @@ class CheckOperations:
         """
         host = self._allowed.registered_from(origin_of(client, principal or PRINCIPAL.get()))
         return tuple(
-            structs.replace(check, registered_from=host if check.kind in DIALLED_KINDS else "")
+            structs.replace(check, registered_from=host if _needs_origin(check) else "")
             for check in checks
         )
 
@@ -145,6 +146,11 @@ class CheckOperations:
         done = await self._registry.write([command])
         unwrap(done.outcomes[0])
         return done.revision
+
+
+def _needs_origin(check: Check) -> bool:
+    """Return True if a node probes the check, or tests the instance's port when it expires."""
+    return check.kind in DIALLED_KINDS or (check.kind == "ttl" and check.id != ALIVE)
 
 
 def validate_check_command(command: CheckCommand, scripts_on: NodeName = "") -> None:

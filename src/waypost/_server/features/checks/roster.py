@@ -34,7 +34,7 @@ class RosterEntry:
         "prober",
         "probes",
         "reap",
-        "renewal_interval_s",
+        "reap_from_s",
         "renewed_s",
         "second",
         "seed",
@@ -70,8 +70,8 @@ class RosterEntry:
         """
         self.streak = 0
         self.due_s = self.renewed_s = 0.0
-        self.renewal_interval_s = 0.0
-        """The longest time that the provider has taken to renew a TTL check."""
+        self.reap_from_s = 0.0
+        """The event loop time before which ``deregister_after_ms`` has no effect."""
         self.timer: asyncio.TimerHandle | None = None
         self.second: asyncio.TimerHandle | None = None
         self.reap: asyncio.TimerHandle | None = None

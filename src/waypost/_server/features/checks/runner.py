@@ -43,6 +43,7 @@ from waypost._protocol.health_checks import (
     alias_target,
 )
 from waypost._server.catalog.checks import confirmed_by
+from waypost._server.catalog.leases import has_silent_session
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.alias import result_of_alias
 from waypost._server.features.checks.assignment import (
@@ -176,7 +177,7 @@ class CheckRunner:
         self._is_cut_off = False
         self._proposals = Proposals(node, lambda: self._is_cut_off, self._probe_in)
         self._ttls = TtlChecks(node, self._proposals)
-        self._reaper = Reaper(node, self._proposals)
+        self._reaper = Reaper(node, self._proposals, lambda: self._living != self._members)
         self._has_warned = False
         """True once a warning about a skipped probe has been logged.
 
@@ -190,9 +191,8 @@ class CheckRunner:
         self._node.observers.on_applied.append(self._applied)
         self._node.observers.check_events.listeners.append(self._changed)
         self._scan(is_first=True)
-        if self._roster.entries:
-            # A restarted node does not know yet whether eviction is paused.
-            self._reaper.postpone()
+        for entry in self._roster.entries.values():
+            self._reaper.restart(entry, after_outage=True)
         self._on_tick()
 
     async def stop(self) -> None:
@@ -232,8 +232,8 @@ class CheckRunner:
             for entry in self._roster.entries.values():
                 self._assign(entry)
         if self._is_cut_off and not self._node.is_cut_off:
-            self._reaper.postpone()
             for entry in self._roster.entries.values():
+                self._reaper.restart(entry, after_outage=True)
                 self._ttls.restart(entry)
                 entry.cancel_probes()
                 entry.streak = 0
@@ -291,6 +291,7 @@ class CheckRunner:
                     self._aliases.setdefault(entry.follows, set()).add(entry)
                 spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
                 self._probe_in(entry, self._random.random() * spread_s)
+            self._reaper.restart(entry)  # This node does not know how much time has counted.
             self._reaper.arm(entry)
         elif entry.is_mine and not is_mine:
             self._stop_check(entry)
@@ -322,10 +323,16 @@ class CheckRunner:
 
         Loopback has no route to lose. A refusal is more often a crash than a firewall, so it is
         doubted only for an instance with a session, which would end if the provider had crashed.
-        ``OwnedSessions.port_tested`` decides that from the way the session's connection ended.
+        The doubt ends if the session is still heard a lease later.
         """
-        record = (self._node.catalog.service(entry.key[0]) or {}).get(entry.key[1])
-        return is_remote(check) and (not result.is_refused or bool(record and record.session))
+        if not is_remote(check) or not result.is_refused:
+            return is_remote(check)
+        catalog, state = self._node.catalog, entry.state
+        record = (catalog.service(state.service) or {}).get(state.id)
+        if record is None or (session := catalog.sessions.find(record.session)) is None:
+            return False
+        silent_ms = self._node.writes.cluster_ms(self._node.clock()) - state.since_ms
+        return not state.is_silent or silent_ms < session.ttl_ms or has_silent_session(record)
 
     def _probe_in(self, entry: RosterEntry, delay_s: float) -> None:
         if entry.timer is not None:
@@ -476,7 +483,8 @@ class CheckRunner:
         is_other, entry.streak = judge(check, state.status, result.status, entry.streak)
         if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
             is_first = is_other = False  # Only one member has failed to reach the target so far.
-        if is_first or is_other or (is_sure and result.status != state.status):
+        has_failed = state.is_silent and result.status == "critical" and not result.is_silent
+        if is_first or is_other or has_failed or (is_sure and result.status != state.status):
             self._proposals.report(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
             # The result differs from the current status. Probe again soon to confirm the result,
@@ -517,7 +525,7 @@ class CheckRunner:
                 continue
             check = entry.state.check
             if check.kind == "ttl":
-                self._ttls.reported(entry)
+                self._ttls.restart(entry)
             elif is_again and check.kind != "manual":
                 # Read the state from the catalog, because ``entry.state`` may be stale.
                 state = self._proposals.state_of(entry)

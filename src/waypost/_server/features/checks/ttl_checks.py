@@ -7,11 +7,7 @@ critical and silent, and ``catalog.eviction`` decides about its instances.
 import asyncio
 from typing import Final
 
-from waypost._protocol.health_checks import (
-    CheckState,
-    agent_session,
-    is_agent_session,
-)
+from waypost._protocol.health_checks import CheckState, agent_session, is_agent_session
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.proposals import RETRY_S, Proposals
 from waypost._server.features.checks.roster import RosterEntry
@@ -24,8 +20,6 @@ AGENT_FAILOVER_S: Final = 6.0
 
 An agent that takes longer loses its session anyway.
 """
-TTL_EXPIRED: Final = "TTL expired"
-"""The start of the output of a TTL check that was not renewed in time."""
 _AGENT_DEAD: Final = "Agent not live or unreachable"
 """The output of an agent's session that has expired. The text is Consul's."""
 
@@ -42,10 +36,6 @@ class TtlChecks:
         """Give a newly assigned check a full TTL."""
         self.restart(entry)
         self._arm_ttl(entry)
-
-    def reported(self, entry: RosterEntry) -> None:
-        """Restart the TTL after a log entry has updated the check."""
-        self.restart(entry)
 
     def renew(self, entry: RosterEntry) -> bool:
         """Restart the TTL without a write. Return False if the renewal needs one."""
@@ -90,7 +80,7 @@ class TtlChecks:
             why = _AGENT_DEAD
         else:
             last = f" Last output: {state.output}" if state.output else ""
-            why = f"{TTL_EXPIRED} after {ttl_ms / 1000:g} s without a report.{last}"
+            why = f"TTL expired after {ttl_ms / 1000:g} s without a report.{last}"
         self._proposals.report(entry, ProbeResult("critical", why, is_silent=True))
 
     def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:

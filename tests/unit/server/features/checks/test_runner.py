@@ -282,7 +282,7 @@ async def test_ttl_check_expires_one_ttl_after_its_last_report(harness: RunnerHa
     assert harness.record().health == "passing"
     assert harness.node.revision == revision, "an unchanged report must not be written"
 
-    assert await harness.wait_for_health("critical") == pytest.approx(0.3, abs=0.01)
+    assert 0.3 <= await harness.wait_for_health("critical") < 0.6  # The table follows the check.
     assert "TTL expired" in harness.state().output
     await harness.checks.report("orders", "o-1", "ttl", "passing")
     assert harness.record().health == "passing"
@@ -290,7 +290,7 @@ async def test_ttl_check_expires_one_ttl_after_its_last_report(harness: RunnerHa
 
 
 async def test_ttl_checks_that_fall_silent_together_stay_passing(harness: RunnerHarness) -> None:
-    names, pause = ("o-1", "o-2", "o-3", "locks"), harness.node.eviction_pause
+    names = "o-1", "o-2", "o-3", "locks"
     check = Check("ttl", ttl_ms=600, deregister_after_ms=1)
     commands: list[Command] = []
     for name in names:
@@ -299,20 +299,20 @@ async def test_ttl_checks_that_fall_silent_together_stay_passing(harness: Runner
     lock_session = OpenLockSession("lock", "", "locks", 0, "release", 0, (), ("ttl",))
     await harness.registry.write([*commands, lock_session])
 
-    await wait_until(lambda: pause.instances_kept == 4, "eviction is paused")
-    assert [harness.record(name).health for name in names] == ["passing"] * 3 + ["critical"]
+    await asyncio.sleep(5)
+    assert [harness.record(name).health for name in names] == ["passing"] * 4
     assert harness.node.catalog.lock_sessions.find("lock") is None
 
     await harness.checks.report("orders", "o-1", "ttl", "critical", "out of memory")
     await harness.wait_for_removal("o-1")
-    assert pause.instances_kept == 3
+    assert len(harness.node.catalog.services.silent) == 3
 
 
-async def test_silent_ttl_checks_expire_if_another_instance_is_usable(
+async def test_silent_ttl_checks_are_evicted_if_half_are_heard(
     harness: RunnerHarness,
 ) -> None:
     names = ("o-1", "o-2", "o-3")
-    for name in (*names, "usable"):
+    for name in (*names, "a", "b", "c"):
         await harness.register(name)
     check = Check("ttl", ttl_ms=300)
     await harness.registry.write([PutCheck("orders", name, "", check, "passing") for name in names])
@@ -329,30 +329,11 @@ async def test_ttl_check_of_the_last_stable_instance_stays_passing(harness: Runn
         [PutCheck("orders", "old", "", Check("ttl", ttl_ms=100), "passing")]
     )
 
-    await wait_until(lambda: harness.node.eviction_pause.instances_kept, "the instance is kept")
+    await asyncio.sleep(5)
     assert harness.record("old").health == "passing"
 
     await harness.register("replacement", version="old")
     await harness.wait_for_health("critical", "old")
-
-
-async def test_eviction_pause_learns_how_often_a_ttl_check_is_renewed(
-    harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    intervals_ns: list[int] = []
-
-    def keeps(_: object, *, interval_ns: int, **__: bool) -> bool:
-        intervals_ns.append(interval_ns)
-        return True
-
-    monkeypatch.setattr(harness.node.eviction_pause, "keeps", keeps)
-    await harness.register()
-    await harness.put(Check("ttl", ttl_ms=100), status="passing")
-    await wait_until(lambda: intervals_ns, "the check is overdue")
-
-    assert await harness.runner.renew_ttl(harness.state())
-
-    await wait_until(lambda: intervals_ns[-1] > intervals_ns[0], "the interval has grown")
 
 
 async def test_restarted_node_waits_one_ttl_before_deregistering(harness: RunnerHarness) -> None:
@@ -366,6 +347,21 @@ async def test_restarted_node_waits_one_ttl_before_deregistering(harness: Runner
 
     await harness.wait_for_removal("short")
     assert harness.record("long").health == "critical"
+
+
+async def test_time_without_a_member_does_not_count_toward_deregistration(
+    harness: RunnerHarness,
+) -> None:
+    harness.runner._reaper._lacks_member = lambda: True
+    await harness.register()
+    await harness.put(Check("ttl", ttl_ms=1_000, deregister_after_ms=5_000), status="passing")
+    await asyncio.sleep(10)
+
+    harness.runner._reaper._lacks_member = lambda: False
+    await asyncio.sleep(3)
+
+    assert harness.record().health == "critical"
+    await harness.wait_for_removal("o-1")
 
 
 async def test_report_with_new_output_renews_a_ttl_check(harness: RunnerHarness) -> None:

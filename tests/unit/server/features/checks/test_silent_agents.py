@@ -1,4 +1,4 @@
-"""Many silent agents pause eviction, and a single dead machine does not.
+"""The instances behind a silent agent are kept while their services need them.
 
 The tests run on virtual time, with the real session TTL.
 """
@@ -8,22 +8,23 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from waypost._protocol.commands import OpenLockSession, PutCheck
-from waypost._protocol.health_checks import ALIVE, Check
+from waypost._protocol.commands import OpenLockSession, PutCheck, ReportCheck
+from waypost._protocol.health_checks import ALIVE, Check, by_agent
 from waypost._protocol.offers import serving
-from waypost._protocol.wire import AgentReport
+from waypost._protocol.wire import AgentReport, AgentResults
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.lock_sessions import bound_check
-from waypost._server.catalog.tables.ownership import NODE, Share
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.checks.agent_sessions import AgentOperations
+from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.sessions import eviction_pause
+from waypost._server.registry.sessions.leases import RETURN_NS, PortState
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance, is_pickable
 
@@ -45,15 +46,13 @@ class Machines:
         self.renewed: list[tuple[str, str]] = []
         """The service and machine of each TTL check that is renewed through its agent."""
 
-    async def add(self, name: str, *services: str, owner: str = "", ttl_ms: int = 0) -> None:
+    async def add(self, name: str, *services: str, ttl_ms: int = 0) -> None:
         host = self.addresses[name] = f"127.0.1.{len(self.addresses) + 1}"
         await self.agents.report(AgentReport(name, host))
-        self.node.catalog.owners.put((NODE, name), Share(owner, 0))
         for service in services:
             await self.registry.register(Instance(service, name, host, 1, node=name), ttl_ms=0)
-            self.node.catalog.owners.put((service, name), Share(service, 1))
             if ttl_ms:
-                check = Check("ttl", ttl_ms=ttl_ms, deregister_after_ms=1_000)
+                check = Check("ttl", ttl_ms=ttl_ms, deregister_after_ms=10_000)
                 await self.checks.put(service, name, check, status="passing")
                 self.renewed.append((service, name))
 
@@ -98,7 +97,7 @@ async def machines(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machines]:
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 2_000, 15_000])
-async def test_service_on_two_machines_survives_if_a_third_agent_is_silent(
+async def test_service_on_two_machines_survives_their_silence(
     machines: Machines, ttl_ms: int
 ) -> None:
     await machines.add("m1", "web", ttl_ms=ttl_ms)
@@ -108,7 +107,7 @@ async def test_service_on_two_machines_survives_if_a_third_agent_is_silent(
 
     await machines.cut("m1", "m2", "consumer", seconds=25)
     assert machines.usable() == ["m1", "m2"]
-    assert machines.node.eviction_pause.instances_kept == 2
+    assert len(machines.node.catalog.services.silent) == 2
 
     # An agent delivers the renewals of its services some time after its first report.
     renewed, machines.renewed = machines.renewed, []
@@ -118,11 +117,11 @@ async def test_service_on_two_machines_survives_if_a_third_agent_is_silent(
     await machines.run(10)
     assert [record.why for record in machines.node.catalog.records("web")] == ["", ""]
     assert all(map(is_pickable, machines.node.catalog.records("web")))
-    assert machines.node.eviction_pause.instances_kept == 0
+    assert len(machines.node.catalog.services.silent) == 0
     assert min(sizes) > 0
 
 
-async def test_pause_keeps_no_locks_and_prefers_responsive_machines(machines: Machines) -> None:
+async def test_silence_keeps_no_locks_and_prefers_responsive_machines(machines: Machines) -> None:
     for name in ("m1", "m2", "m3", "m4"):
         await machines.add(name, "web")
     lock_session = OpenLockSession("lock", "", "m1", 0, "release", 0, (bound_check("", ALIVE),))
@@ -130,80 +129,111 @@ async def test_pause_keeps_no_locks_and_prefers_responsive_machines(machines: Ma
 
     await machines.cut("m1", "m2", "m3", seconds=6)
 
-    assert machines.node.eviction_pause.instances_kept == 3
+    assert len(machines.node.catalog.services.silent) == 3
     assert machines.usable() == ["m4"]
     await machines.registry.write([lock_session])
     assert machines.node.catalog.lock_sessions.find("lock") is None
 
 
-async def test_pause_is_bounded(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eviction_pause, "PAUSE_NS", 5_000_000_000)
-    for name in ("m1", "m2", "m3"):
-        await machines.add(name, "web")
+@pytest.mark.parametrize("ttl_ms", [4_000, 6_000, 15_000])
+async def test_only_instance_is_kept_until_one_ttl_after_its_agent_returns(
+    machines: Machines, ttl_ms: int
+) -> None:
+    await machines.add("m1", "web", ttl_ms=ttl_ms)
+    await machines.cut("m1", seconds=30)
+    assert machines.usable() == ["m1"]
 
-    await machines.cut("m1", "m2", "m3", seconds=9)
-    assert len(machines.usable()) == 3
+    machines.silent.clear()
+    machines.renewed.clear()
+    await machines.run(ttl_ms // 1000 - 1)
+    assert machines.usable() == ["m1"]
 
-    await machines.run(4)
-    records = machines.node.catalog.records("web")
-    assert [(record.health, record.suspect) for record in records] == [("critical", False)] * 3
-
-
-async def test_dead_machine_with_many_providers_counts_once(machines: Machines) -> None:
-    await machines.add("m1", "web", "api", "mail", ttl_ms=3_000)
-    for service in ("leased", "also-leased"):
-        instance = Instance(service, "i", machines.addresses["m1"], 1)
-        await machines.registry.register(instance, ttl_ms=8_000)
-
-    await machines.cut("m1", seconds=7)
-
-    assert not any(map(machines.usable, ("web", "api", "mail", "leased", "also-leased")))
+    await machines.run(2)
+    assert machines.usable() == []
 
 
-async def test_two_dead_machines_lose_their_services_within_ten_seconds(machines: Machines) -> None:
-    await machines.add("m1", "web", "api")
-    await machines.add("m2", "web")
-    await machines.add("m3", "web")
-
-    await machines.cut("m1", "m2", seconds=9)
-
-    assert (machines.usable(), machines.usable("api")) == (["m3"], [])
-
-
-async def test_service_keeps_its_only_two_machines_while_both_are_silent(
+async def test_ttl_check_that_expired_behind_a_live_agent_stays_critical(
     machines: Machines,
 ) -> None:
-    await machines.add("m1", "web")
-    await machines.add("m2", "web")
+    await machines.add("m1", "web", ttl_ms=2_000)
+    machines.renewed.clear()
+    await machines.run(3)
+    assert machines.usable() == []
 
-    await machines.cut("m1", "m2", seconds=30)
+    await machines.cut("m1", seconds=8)
+    assert machines.usable() == []
 
+
+async def test_evicted_instance_returns_with_its_agent(machines: Machines) -> None:
+    for name in ("m1", "m2"):
+        await machines.add(name, "web", ttl_ms=10_000)
+    await machines.cut("m1", seconds=40)
+    assert machines.node.catalog.services.record(("web", "m1")).health == "critical"
+
+    machines.silent.clear()
+    await machines.run(1)
     assert machines.usable() == ["m1", "m2"]
 
 
 @pytest.mark.parametrize(
-    ("owners", "is_paused"),
+    ("first", "later", "is_kept"),
     [
-        (("shared", "shared", "shared"), True),
-        (("m1", "m2", "m3"), True),
-        (("m1@machines", "m2@machines", "m3@machines"), True),
-        (("m1@machines", "a@hostile", "b@hostile"), False),
-        (("m1@machines", "hostile@machines", "hostile@machines"), False),
+        ("open", "unknown", True),
+        ("closed", "closed", True),
+        ("open", "closed", False),
+        ("closed", "open", False),
     ],
 )
-async def test_another_tenant_counts_as_one_provider(
-    machines: Machines, owners: tuple[str, str, str], is_paused: bool
+async def test_refusal_behind_a_silent_agent_counts_unless_a_firewall_explains_it(
+    machines: Machines, first: PortState, later: PortState, is_kept: bool
 ) -> None:
-    await machines.add("m1", "web", owner=owners[0])
-    await machines.add("m2", owner=owners[1])
-    await machines.add("m3", owner=owners[2])
+    class Port(Reachability):
+        state = first
 
-    await machines.cut("m1", "m2", "m3", seconds=11)
+        async def port_state(self, host: str, port: int, seen_as: str, account: str) -> PortState:
+            return self.state
 
-    assert bool(machines.usable()) == is_paused
+    ExpiredPorts(machines.registry, port := Port(Dialer()))
+    await machines.add("m1")
+    await machines.registry.register(Instance("web", "m1", "m1.invalid", 80, node="m1"), ttl_ms=0)
+    await machines.cut("m1", seconds=10)
+
+    port.state = later
+    await machines.run(RETURN_NS // 10**9 + 3)
+
+    assert bool(machines.usable()) == is_kept
 
 
-async def test_critical_instance_is_not_deregistered_during_a_pause(machines: Machines) -> None:
+async def test_agent_cannot_report_a_silence(machines: Machines) -> None:
+    await machines.add("m1", "web")
+    check = Check("c", kind="tcp", target="127.0.0.1:1", registered_from=by_agent("m1", ""))
+    await machines.checks.put("web", "m1", check, status="passing")
+
+    result = ReportCheck("web", "m1", "", "c", "critical", is_silent=True)
+    await machines.agents.store(AgentResults(AgentReport("m1", machines.addresses["m1"]), [result]))
+
+    assert machines.usable() == []
+
+
+async def test_alias_of_a_silent_neighbor_does_not_alternate(machines: Machines) -> None:
+    for name in ("m1", "m2"):
+        await machines.add(name, "web", ttl_ms=2_000)
+    await machines.registry.register(Instance("proxy", "m1", "127.0.1.1", 2, node="m1"), ttl_ms=0)
+    await machines.checks.put("proxy", "m1", Check("alias", kind="alias", target="web/m1"))
+    await machines.run(2)
+    machines.renewed.clear()
+    await machines.run(4)
+    record = machines.node.catalog.services.record(("proxy", "m1"))
+
+    await machines.run(12)
+
+    assert (record.health, record.suspect) == ("passing", True)
+    assert machines.node.catalog.services.record(("proxy", "m1")) == record
+
+
+async def test_critical_instance_is_not_deregistered_while_the_agent_is_silent(
+    machines: Machines,
+) -> None:
     for name in ("m1", "m2", "m3"):
         await machines.add(name, "web")
     check = Check("own", kind="manual", deregister_after_ms=8_000)
@@ -213,11 +243,13 @@ async def test_critical_instance_is_not_deregistered_during_a_pause(machines: Ma
     assert len(machines.node.catalog.rows("web")) == 3
 
     machines.silent.clear()
-    await machines.run(8)
+    await machines.run(22)
     assert len(machines.node.catalog.rows("web")) == 2
 
 
-async def test_alias_on_the_same_machine_passes_during_a_pause(machines: Machines) -> None:
+async def test_alias_on_the_same_machine_passes_while_the_agent_is_silent(
+    machines: Machines,
+) -> None:
     await machines.add("m1", "web", "proxy")
     await machines.add("m2")
     await machines.add("m3")
@@ -228,7 +260,7 @@ async def test_alias_on_the_same_machine_passes_during_a_pause(machines: Machine
     assert machines.usable("proxy") == ["m1"]
 
 
-async def test_pause_survives_a_restart_from_a_snapshot(machines: Machines) -> None:
+async def test_silence_survives_a_restart_from_a_snapshot(machines: Machines) -> None:
     await machines.add("m1", "web")
     await machines.add("m2", "web")
     await machines.add("consumer")

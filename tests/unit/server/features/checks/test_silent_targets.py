@@ -1,4 +1,4 @@
-"""Probes that cannot connect take part in the eviction pause.
+"""Probes that cannot connect make their instances silent.
 
 The tests run on virtual time with the default interval, and replace only the TCP connection.
 """
@@ -14,7 +14,6 @@ from waypost._protocol.commands import OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.health_checks import Check
 from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
-from waypost._server.catalog.tables.ownership import Share
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.checks import probe
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -22,7 +21,6 @@ from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.sessions import eviction_pause
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance
 
@@ -65,7 +63,6 @@ class Targets:
         for name in names:
             instance = Instance(service, name, host, int(name), version=version, node=f"m{name}")
             await self.registry.register(instance, ttl_ms=ttl_ms)
-            self.node.catalog.owners.put((service, name), Share(service, 1))
             owner = ("", "", instance.node) if of_node else (service, name, "")
             for number in range(checks):
                 check = Check(f"c{number}", kind="tcp", target=f"{host}:{name}", **fields)
@@ -121,10 +118,10 @@ async def test_service_stays_usable_without_a_route(
 
     assert targets.usable() == ALL
     assert min(counts) > 0
-    assert targets.node.eviction_pause.instances_kept == 3
+    assert len(targets.node.catalog.services.silent) == 3
 
 
-@pytest.mark.parametrize("fault", ["drop", "reject", "hang"])
+@pytest.mark.parametrize("fault", ["reject", "hang"])
 async def test_single_instance_with_many_checks_fails_on_time(targets: Targets, fault: str) -> None:
     await targets.add("1", checks=3)
 
@@ -137,7 +134,7 @@ async def test_single_instance_with_many_checks_fails_on_time(targets: Targets, 
     ("fault", "host"),
     [("hang", "192.0.2.1"), ("error", "192.0.2.1"), ("reject", "192.0.2.1"), ("drop", "127.0.0.1")],
 )
-async def test_failures_with_a_route_start_no_pause(
+async def test_failures_with_a_route_are_no_silence(
     targets: Targets, fault: str, host: str
 ) -> None:
     await targets.add(*ALL, host=host)
@@ -147,24 +144,14 @@ async def test_failures_with_a_route_start_no_pause(
     assert targets.usable() == []
 
 
-async def test_bad_response_takes_effect_during_a_pause(targets: Targets) -> None:
+@pytest.mark.parametrize("fault", ["error", "reject"])
+async def test_failure_ends_a_silence(targets: Targets, fault: str) -> None:
     await targets.add(*ALL)
     await targets.fail("drop", *ALL)
 
-    await targets.fail("error", "3", seconds=10)
+    await targets.fail(fault, "3", seconds=11)
 
     assert targets.usable() == ["1", "2"]
-
-
-async def test_pause_ends_at_its_limit(targets: Targets, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eviction_pause, "PAUSE_NS", 15 * 10**9)
-    await targets.add(*ALL, deregister_after_ms=1_000)
-    await targets.fail("drop", *ALL)
-    assert targets.usable() == ALL
-
-    await asyncio.sleep(2 * DETECTION_S)
-
-    assert not targets.node.catalog.service("web")
 
 
 async def test_silent_instances_yield_to_a_healthy_one_but_stay_registered(
@@ -177,29 +164,25 @@ async def test_silent_instances_yield_to_a_healthy_one_but_stay_registered(
 
     await targets.fail("", *ALL, seconds=11)
     assert targets.usable() == [*ALL, "4"]
-    assert targets.node.eviction_pause.instances_kept == 0
+    assert len(targets.node.catalog.services.silent) == 0
 
 
-@pytest.mark.parametrize(
-    ("stable", "ttl_ms", "is_kept"), [(ALL, 0, True), (["1"], 5_000, True), (["1"], 0, False)]
-)
-async def test_stable_version_is_kept_unless_only_one_check_is_silent(
-    targets: Targets, stable: list[str], ttl_ms: int, is_kept: bool
-) -> None:
+@pytest.mark.parametrize(("stable", "ttl_ms"), [(ALL, 0), (["1"], 5_000), (["1"], 0)])
+async def test_stable_version_is_kept(targets: Targets, stable: list[str], ttl_ms: int) -> None:
     await targets.registry.write([SetRouting("web", RoutingRule({"old": 95, "new": 5}))])
     await targets.add("4", version="new")
     await targets.add(*stable, version="old", ttl_ms=ttl_ms)
 
-    await targets.fail("drop", *stable, seconds=DETECTION_S + 1)
+    await targets.fail("drop", *stable, seconds=3 * DETECTION_S)
 
     health = {each.instance.id: each.health for each in targets.node.catalog.records("web")}
-    assert {health[name] for name in stable} == {"passing" if is_kept else "critical"}
+    assert {health[name] for name in stable} == {"passing"}
 
 
 async def test_aliases_of_suspect_instances_keep_their_status(targets: Targets) -> None:
     await targets.add(*ALL, checks=0)
     for name in ALL:
-        await targets.registry.register(Instance("app", name, "192.0.2.1", 1), ttl_ms=5_000)
+        await targets.registry.register(Instance("app", name, "192.0.2.2", int(name)), ttl_ms=5_000)
         alias = Check("alias", kind="alias", target=f"app/{name}")
         await targets.registry.write([PutCheck("web", name, "", alias)])
 
@@ -212,33 +195,21 @@ async def test_aliases_of_suspect_instances_keep_their_status(targets: Targets) 
     assert targets.usable() == ["1", "2"]
 
 
-async def test_other_tenant_cannot_hide_a_failure(targets: Targets) -> None:
-    await targets.add("4")
-    await targets.add(*ALL, service="hostile")
+async def test_refusal_counts_once_the_session_has_outlasted_it(targets: Targets) -> None:
+    await targets.add("1", ttl_ms=15_000)
 
-    await targets.fail("drop", *ALL, "4")
-
-    assert targets.node.eviction_pause.instances_kept == 3
-    assert targets.usable() == []
-
-
-async def test_expired_login_does_not_hide_a_failure(
-    targets: Targets, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(targets.node.eviction_pause.logins, "explain", lambda *_: True)
-    await targets.add("1")
-
-    await targets.fail("drop", "1")
+    for _ in range(8):
+        await targets.registry.renew("web", "1")
+        await targets.fail("reject", "1", seconds=5)
 
     assert targets.usable() == []
 
 
-async def test_lock_session_ends_during_a_pause(targets: Targets) -> None:
+async def test_lock_session_of_a_kept_instance_ends_on_time(targets: Targets) -> None:
     await targets.add(*ALL)
-    await targets.fail("drop", *ALL)
     await targets.registry.write([OpenLockSession("lock", "", "m3", 0, "release", 0, (), ("c0",))])
     assert targets.node.catalog.lock_sessions.find("lock") is not None
 
-    await asyncio.sleep(2)
+    await targets.fail("drop", *ALL)
 
     assert targets.node.catalog.lock_sessions.find("lock") is None

@@ -1,0 +1,103 @@
+"""Evict an instance whose port refuses while its TTL check or its agent's session is expired.
+
+The leader runs the tests, and judges them as ``registry.sessions.leases`` does. A firewall that
+rejects an agent also rejects these tests, so a refusal from the start does not count behind a
+silent agent. If that port opens and the agent does not return, another program has the address.
+"""
+
+import asyncio
+import contextvars
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from waypost._protocol.commands import Sweep
+from waypost._protocol.health_checks import is_agent_session
+from waypost._protocol.ip import is_loopback
+from waypost._server.catalog.leases import has_silent_session
+from waypost._server.features.checks.reachability import Reachability
+from waypost._server.features.checks.silent_ports import PORTS_PER_S
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.sessions.leases import RETURN_NS
+from waypost._server.runtime.chunking import cooperatively
+from waypost._server.tenants import in_turns
+from waypost.errors import WaypostError
+from waypost.model import NO_PORT, InstanceKey, Silence
+
+_ROUND_S: Final = 1.0
+"""The time between two rounds of tests. It is also the timeout of a test."""
+
+
+@dataclass(slots=True)
+class _Port:
+    """The tests of an instance during one silence."""
+
+    key: InstanceKey
+    silence: Silence
+    owner: str
+    origin: str
+    may_be_filtered: bool
+    tested_ns: int = 0
+    refused_ns: int | None = None
+
+
+class ExpiredPorts:
+    """Tests the ports in rounds, in which the tenants take turns."""
+
+    def __init__(self, registry: NodeRegistry, reachability: Reachability) -> None:
+        self._registry = registry
+        self._node = registry.node
+        self._reachability = reachability
+        self._ports: dict[InstanceKey, _Port] = {}
+        self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+        self._node.on_stop.append(self._close)
+
+    def _close(self) -> None:
+        self._task.cancel()
+
+    async def _run(self) -> None:
+        node = self._node
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await asyncio.sleep(_ROUND_S)
+                leads = node.writes.leads and not node.is_cut_off
+                keys = cooperatively(list(node.catalog.services.silent) if leads else [])
+                self._ports = {key: port async for key in keys if (port := self._port_of(key))}
+                ports = sorted(self._ports.values(), key=lambda port: port.tested_ns)
+                for port in in_turns(ports, lambda port: port.owner)[:PORTS_PER_S]:
+                    port.tested_ns = node.clock()
+                    group.create_task(self._test(port))
+
+    def _port_of(self, key: InstanceKey) -> _Port | None:
+        catalog, checks = self._node.catalog, self._node.catalog.checks
+        if (silence := checks.silence_of(key)) is None:
+            return None
+        if (known := self._ports.get(key)) is not None and known.silence == silence:
+            return known
+        states = *checks.own(key), *checks.of_node(checks.instances[key].node)
+        ttls = [each for each in states if each.check.kind == "ttl"]
+        if not (expired := [each for each in ttls if each.is_silent]):
+            return None
+        # An agent chooses the address in its session, so that address allows no connection.
+        origin = next((s.check.registered_from for s in ttls if not is_agent_session(s)), "")
+        owner = catalog.owners.owner_of(key)
+        return _Port(key, silence, owner, origin, any(map(is_agent_session, expired)))
+
+    async def _test(self, port: _Port) -> None:
+        if self._port_of(port.key) is not port:
+            return
+        record = self._node.catalog.services.record(port.key)
+        host, number = record.instance.host, record.instance.port
+        if number == NO_PORT or has_silent_session(record):
+            return
+        state = await self._reachability.port_state(host, number, port.origin, port.owner)
+        if state == "closed" and port.may_be_filtered and not is_loopback(host):
+            port.refused_ns = self._node.clock()
+            return
+        if port.refused_ns is None:
+            port.may_be_filtered, is_dead = False, state == "closed"
+        else:
+            is_dead = state == "open" and self._node.clock() - port.refused_ns > RETURN_NS
+        if is_dead:
+            with suppress(WaypostError):  # The next round tries again.
+                await self._registry.write([Sweep(((*port.key, record.revision, ""),))])
