@@ -10,7 +10,8 @@ rotation.
 
 An instance is shown with its node's checks and its own checks. If its provider reports it as
 unhealthy or the registry suspects it, a synthetic check gives the reason. Draining is shown as
-Consul's maintenance mode. A suspect instance that gets calls is shown as passing.
+Consul's maintenance mode. A suspect instance that gets calls is shown as passing, and so are its
+silent checks.
 """
 
 import ipaddress
@@ -262,7 +263,7 @@ class CatalogView:
             self.offers[service] = await in_slices(offers_of(rule, rows))
         return (unpack(row) for *_, row in await sorted_cooperatively(places))
 
-    def _is_fallback(self, record: Record) -> bool:
+    def is_fallback(self, record: Record) -> bool:
         """Return True if a suspect instance is returned when a client resolves its service."""
         service = record.instance.service
         if not record.suspect:
@@ -399,27 +400,38 @@ class CatalogView:
 
     def checks(self, record: Record) -> list[dict[str, Any]]:
         """Render all checks that affect an instance, with the node's checks first."""
-        return [*self.node_checks(node_of(record.instance)), *self.own_checks(record)]
+        of_node = self.node_checks(node_of(record.instance), is_called=self.is_fallback(record))
+        return [*of_node, *self.own_checks(record)]
 
-    def node_checks(self, node: str) -> list[dict[str, Any]]:
+    def node_checks(self, node: str, *, is_called: bool = False) -> list[dict[str, Any]]:
         """Render a node's checks, adding ``serfHealth`` if it was not registered."""
-        shown = self.stored_node_checks(node)
+        shown = self.stored_node_checks(node, is_called=is_called)
         if any(each["CheckID"] == ALIVE for each in shown):
             return shown
         alive = "Agent alive and reachable"
         return [*shown, _synthetic_check(node, ALIVE, "Serf Health Status", "passing", "", alive)]
 
-    def stored_node_checks(self, node: str) -> list[dict[str, Any]]:
+    def stored_node_checks(self, node: str, *, is_called: bool = False) -> list[dict[str, Any]]:
         """Render the checks that were registered for a node."""
-        return [check(state, node) for state in self._catalog.checks.of_node(node)]
+        states = self._catalog.checks.of_node(node)
+        return [check(state, node, is_called=is_called) for state in states]
 
-    def own_checks(self, record: Record) -> list[dict[str, Any]]:
-        """Render an instance's checks, plus a synthetic check for Waypost's own view of it."""
-        instance = record.instance
-        node = node_of(instance)
-        shown = [check(state, node, record, self.namespace) for state in self.stored(record)]
+    def own_checks(self, record: Record, *, without_node: bool = False) -> list[dict[str, Any]]:
+        """Render an instance's checks, plus a synthetic check for Waypost's own view of it.
+
+        With ``without_node``, the result does not rely on a silent node check to show a failure.
+        """
+        node, states = node_of(record.instance), self.stored(record)
+        is_called, is_doubted = self.is_fallback(record), record.suspect
+        shown = [check(each, node, record, self.namespace, is_called=is_called) for each in states]
+        if record.suspect or record.health == "critical":
+            if any(each.is_silent for each in states):
+                is_doubted = False
+            elif any(each.is_silent for each in self._catalog.checks.of_node(record.instance.node)):
+                is_doubted = without_node
         # Fabio routes only to instances that have a passing service check.
-        own = self._health_check(record, shows_passing=not shown and not _is_from_consul(record))
+        shows_passing = not shown and not _is_from_consul(record)
+        own = self._health_check(record, is_doubted=is_doubted, shows_passing=shows_passing)
         if own is None:
             return shown
         # A tool may have written the synthetic check back.
@@ -429,12 +441,13 @@ class CatalogView:
         """Return the checks that were registered for an instance."""
         return self._catalog.checks.own((record.instance.service, record.instance.id))
 
-    def _health_check(self, record: Record, *, shows_passing: bool) -> dict[str, Any] | None:
+    def _health_check(
+        self, record: Record, *, is_doubted: bool, shows_passing: bool
+    ) -> dict[str, Any] | None:
         instance = record.instance
         declared, why = self._catalog.declared(record)
         status = declared if declared in ("passing", "warning") else "critical"
-        is_doubted = record.suspect or instance.weight == 0
-        if is_doubted and not self._is_fallback(record):
+        if (is_doubted or instance.weight == 0) and not self.is_fallback(record):
             status = "critical"
             why = reason_of(record) or "The instance's weight is 0."
         if status == "passing" and not shows_passing:
@@ -463,16 +476,24 @@ Render = Callable[[CatalogView, Record, float | None], dict[str, Any]]
 
 
 def check(
-    state: CheckState, node: str, record: Record | None = None, namespace: str = ""
+    state: CheckState,
+    node: str,
+    record: Record | None = None,
+    namespace: str = "",
+    *,
+    is_called: bool = False,
 ) -> dict[str, Any]:
-    """Render a check. ``record`` is the instance it belongs to, or None for a node check."""
+    """Render a check. ``record`` is the instance it belongs to, or None for a node check.
+
+    A silent check is shown as passing if ``is_called``, because clients would drop the instance.
+    """
     stored = state.check
     return {
         **_synthetic_check(
             node,
             stored.id,
             stored.name,
-            state.status,
+            "passing" if is_called and state.is_silent else state.status,
             stored.notes,
             state.output,
             record,

@@ -95,9 +95,7 @@ async def state(call: Call) -> Response:
         return call.reply([], index)
 
     def encoded(checks: Iterable[Datum]) -> list[_Encoded]:
-        return _encoded(
-            (each for each in checks if each and wanted in ("any", each["Status"])), test
-        )
+        return _encoded((each for each in checks if wanted in ("any", each["Status"])), test)
 
     async def build() -> list[bytes]:
         view, catalog = call.view(), call.reads.catalog
@@ -110,13 +108,16 @@ async def state(call: Call) -> Response:
                 if call.lists(record.instance.service):
                     others += encoded(view.own_checks(record))
         else:
-            async for name, _ in cooperatively(await view.nodes.all()):
-                of_nodes += encoded(
-                    _touched(c, catalog.rules_revision) for c in view.node_checks(name)
-                )
+            # Fabio reads the whole list, and drops every instance on a node that has failed.
+            is_whole, called = wanted == "any", set[str]()
             async for name in cooperatively(filter(call.lists, catalog.service_names())):
-                async for each in cooperatively(await view.service_checks(name)):
-                    others += encoded([each])
+                async for record in cooperatively(await view.records(name)):
+                    others += encoded(view.own_checks(record, without_node=is_whole))
+                    if is_whole and view.is_fallback(record):
+                        called.add(record.instance.node)
+            async for name, _ in cooperatively(await view.nodes.all()):
+                shown = view.node_checks(name, is_called=name in called)
+                of_nodes += encoded(_touched(each, catalog.rules_revision) for each in shown)
         return await _array(of_nodes, others)
 
     return await call.reply_shared(index, build, call.state.checks)
