@@ -265,6 +265,7 @@ class NodeRegistry:
             self.node.sessions.renewed(held, self.node.clock())
         else:
             await self._renew_elsewhere(record.session, is_suspect=is_suspect)
+            self.unfiltered.record(service, instance_id)  # An eviction may have come first.
         return self.node.revision
 
     async def _renew_elsewhere(self, lease: str, *, is_suspect: bool) -> None:
@@ -278,7 +279,7 @@ class NodeRegistry:
         if session is None:
             raise UnknownSession("The session's lease has expired. Register the instance again.")
         if session.node != node.name and not is_suspect:
-            with contextlib.suppress(Unavailable):
+            with contextlib.suppress(Unavailable, UnknownSession):
                 await node.peers.call_owner(session.node, lease)
                 return
         done = await self.write([Attach(lease, node.name, session.ttl_ms, session.grace_ms)])
