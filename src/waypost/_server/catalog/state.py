@@ -81,8 +81,8 @@ class Applied(msgspec.Struct):
     """
     reattached: list[SessionId] = []
     """The ids of the client sessions that this entry opened, reattached or ended."""
-    silenced: list[SessionId] = []
-    """The ids of the sessions that this entry reported as silent."""
+    silenced: list[Session] = []
+    """The sessions that this entry reported as silent."""
     crashed: list[Record] = []
     """The last records of the instances that have crashed (see ``catalog.crashes``)."""
     removed_by_nomad: list[tuple[InstanceKey, str]] = []

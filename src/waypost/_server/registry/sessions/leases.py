@@ -188,6 +188,8 @@ class OwnedSessions:
         before = self._held.get(session)
         if before is not None and before.connection not in (None, connection):
             before.connection.session_moved()
+        if before is not None and before.attachment == attachment:
+            held.silent = before.silent  # The leader's report has overtaken the API's handler.
         self._held[session] = held
         # Later log entries may already have changed the session. Queue the session, so that the
         # next tick compares it with the catalog.
@@ -287,11 +289,12 @@ class OwnedSessions:
         held.silent = _Silent(connection.was_reset, until_ns, on_death, is_dead=is_dead)
         self._check(held, now_ns)
 
-    def silenced(self, session: Session) -> None:
+    def silenced(self, session: Session, now_ns: int) -> None:
         """Make a client attach again, because the leader has reported its session as silent."""
         held = self._held.get(session.id)
-        if held is not None and held.attachment == session.attachment and held.silent is None:
-            _fall_silent(held)
+        if session.node == self._me and (held is None or held.attachment <= session.attachment):
+            self._reconcile(session.id, session, now_ns)
+            _fall_silent(self._held[session.id])
 
     def port_tested(self, held: OwnedSession, state: PortState, now_ns: int) -> None:
         """Record the state of a provider's port, and end the session if the provider has died."""
@@ -350,7 +353,7 @@ class OwnedSessions:
                 held.connection.ping()
             self._push(held, held.last_contact_ns + min((idle_ns // step + 1) * step, limit_ns))
             return
-        silent = held.silent or _fall_silent(held)
+        silent = _fall_silent(held)
         due_ns = now_ns + min(max(idle_ns // 8, _RETEST_NS_MIN), _RETEST_NS_MAX)
         is_in_grace = now_ns < silent.grace_until_ns
         self._push(held, min(due_ns, silent.grace_until_ns) if is_in_grace else due_ns)
@@ -394,7 +397,7 @@ def _fall_silent(held: OwnedSession) -> _Silent:
     The table may evict some of its instances, which a client notices only when it attaches again.
     """
     connection, held.connection = held.connection, None
-    silent = held.silent = _Silent(may_be_filtered=connection is not None)
+    silent = held.silent = held.silent or _Silent(may_be_filtered=connection is not None)
     if connection is not None:
         connection.session_expired()
     return silent

@@ -113,8 +113,10 @@ class Liveness:
         self._sweeper.stop()
         self.sessions.reconcile(self._writes.catalog.sessions.find, own, now_ns)
         services = self._writes.catalog.services
-        records = map(services.record, services.silent)
-        self._silenced([r.session for r in records if r.silence and r.silence.source == "session"])
+        for record in map(services.record, services.silent):
+            session = self._writes.catalog.sessions.find(record.session)
+            if session and record.silence and record.silence.source == "session":
+                self.sessions.silenced(session, now_ns)
 
     def report(
         self, session: SessionId, attachment: Attachment, silent_ms: int
@@ -122,15 +124,11 @@ class Liveness:
         """Return the command that reports a silent session, unless the catalog already knows."""
         return report_of_silence(self._writes.catalog, session, attachment, silent_ms)
 
-    def _silenced(self, sessions: list[SessionId]) -> None:
-        for session in filter(None, map(self._writes.catalog.sessions.find, sessions)):
-            self.sessions.silenced(session)
-
     def applied(self, applied: Applied) -> None:
         """Update the tracked sessions after a log entry has been applied."""
         self.sessions.changed(applied.reattached)
-        if applied.silenced:
-            self._silenced(applied.silenced)
+        for session in applied.silenced:
+            self.sessions.silenced(session, self._clock())
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
