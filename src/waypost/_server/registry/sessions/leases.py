@@ -102,8 +102,9 @@ class _Silent(msgspec.Struct):
     grace_until_ns: int = 0
     """The time before which the session does not end."""
     on_death: Callable[[], None] | None = None
-    refused_ns: int | None = None
-    """The time of the latest refusal that may have come from a firewall."""
+    has_refused: bool = False
+    opened_ns: int | None = None
+    """The time since which a port that has refused has been open."""
     is_dead: bool = False
 
 
@@ -302,11 +303,12 @@ class OwnedSessions:
         if self._held.get(held.id) is not held or silent is None or silent.is_dead:
             return
         if state == "closed" and silent.may_be_filtered:
-            silent.refused_ns = now_ns
-        elif silent.refused_ns is None:
+            silent.has_refused, silent.opened_ns = True, None
+        elif not silent.has_refused:
             silent.may_be_filtered, silent.is_dead = False, state == "closed"
-        else:
-            silent.is_dead = state == "open" and now_ns - silent.refused_ns > RETURN_NS
+        elif state == "open":
+            silent.opened_ns = silent.opened_ns or now_ns
+            silent.is_dead = now_ns - silent.opened_ns > RETURN_NS
         if silent.is_dead:
             self._push(held, max(now_ns, silent.grace_until_ns))
             if silent.on_death is not None:
