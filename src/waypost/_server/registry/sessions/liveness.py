@@ -82,6 +82,8 @@ class Liveness:
         self._name, self._writes, self._clock = name, writes, clock
         self._is_cut_off, self._move_all = is_cut_off, move_clients
         self._is_stopping = False
+        self._pending: set[Command] = set()
+        """The proposals without an outcome. Repeating them would only slow down a slow log."""
         self._sweeper, self._serving_since_ns = Sweeper(self._propose, hold_ms), clock()
         self.sessions = OwnedSessions(name, self._propose, self.report)
         self.expired = 0
@@ -215,7 +217,8 @@ class Liveness:
 
     def _propose(self, command: Command) -> None:
         # Without a quorum, a client may have disconnected only because this node redirected it.
-        if not self._is_cut_off():
+        if not self._is_cut_off() and (key := _key_of(command)) not in self._pending:
+            self._pending.add(key)
             listener = _Proposal(self, command, self._count_in_lanes(command))
             self._writes.offer(encode_part([command]), listener, 0)
 
@@ -229,6 +232,7 @@ class Liveness:
 
     def committed(self, command: Command, outcome: Outcome, in_lanes: int) -> None:
         """Handle the successful commit of a command that this node proposed."""
+        self._pending.discard(_key_of(command))
         if isinstance(command, Expire):
             self.sessions.expired(command.session, command.attachment)
         if isinstance(command, Expire | Sweep) and isinstance(outcome, int):
@@ -236,8 +240,14 @@ class Liveness:
 
     def failed(self, command: Command, error: WaypostError) -> None:
         """Handle a proposed command that was rejected or whose outcome is unknown."""
+        self._pending.discard(_key_of(command))
         if not self._is_stopping:
             log.warning("The %s command was not committed: %s", type(command).__name__, error)
+
+
+def _key_of(command: Command) -> Command:
+    """Return a value that is equal for the repetitions of a report."""
+    return Suspect(command.session, command.attachment) if isinstance(command, Suspect) else command
 
 
 class _Proposal(NamedTuple):
