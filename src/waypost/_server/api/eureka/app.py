@@ -37,7 +37,7 @@ from waypost._server.api.eureka.xml import parse
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import BodyTooLarge, NotSupported, UnknownRoute
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import query_pairs, read_body
+from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.features.container import Features
@@ -207,16 +207,19 @@ class EurekaApi(HttpApi[Route[Handler]]):
         await self.reads.make_fresh(_LATEST)
         # The lock does not order registrations at different nodes. If the older one wins there, the
         # client's next heartbeat has a newer timestamp, and makes the client register again.
-        store = partial(self._store_unless_older, instance, info)
+        sender = sender_of(request.client.address, request.headers)
+        store = partial(self._store_unless_older, instance, info, sender)
         await self._registering.run((instance.service, instance.id), store, request.held_back)
         return BufferedResponse.of(status_code=204)
 
-    async def _store_unless_older(self, instance: Instance, info: InstanceInfo) -> None:
+    async def _store_unless_older(
+        self, instance: Instance, info: InstanceInfo, sender: str
+    ) -> None:
         held = (self.reads.catalog.service(instance.service) or {}).get(instance.id)
         if held is not None and 0 < info.dirty_ms < dirty_ms_of(held):
             # The request was delayed or retried. As in Eureka, it only renews the newer lease.
             with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
-                await self.registry.renew(instance.service, instance.id)
+                await self.registry.renew(instance.service, instance.id, sender=sender)
                 return
         # The catalog applies maintenance itself. A copy in the registration would outlive it.
         override = "UNKNOWN" if held is None or is_maintenance(held.cause) else override_of(held)
@@ -228,7 +231,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
             # an operator, this drain ends when the instance registers with another status.
             await self.registry.set_health(instance.service, instance.id, health, why, cause=cause)
         await self.registry.register(
-            instance, ttl_ms=ttl_ms_of(info), health=health, why=why, cause=cause
+            instance, ttl_ms=ttl_ms_of(info), health=health, why=why, cause=cause, sender=sender
         )
 
     async def _renew(self, request: Request, app: str, instance: str) -> Response:
@@ -249,7 +252,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
             # A native client has taken over this instance id. Report success anyway, because a 404
             # would make the Eureka client register again and replace the native client's instance.
             return
-        await self.registry.renew(service, own_id)
+        sender = sender_of(request.client.address, request.headers)
+        await self.registry.renew(service, own_id, sender=sender)
         record = self.reads.record(service, own_id)
         dirty = _query(request).get("lastDirtyTimestamp", "")
         if record.cause == "eureka_unknown":

@@ -291,7 +291,7 @@ class NacosApi(HttpApi[_Route]):
     async def _register(self, given: NacosParameters) -> object:
         if not given.heart_beat:
             await self._registrations.register_address(given.name(), given.host(), given.sender)
-        elif not await self._registrations.renew(given.name(), given.host()):
+        elif not await self._registrations.renew(given.name(), given.host(), given.sender):
             return Envelope(_INSTANCE_NOT_FOUND, _unknown(given).message)
         return "ok"
 
@@ -339,7 +339,7 @@ class NacosApi(HttpApi[_Route]):
 
     async def _beat(self, given: NacosParameters) -> object:
         name, host = given.name(), given.host()
-        record = await self._registrations.renew(name, host)
+        record = await self._registrations.renew(name, host, given.sender)
         if record is None and given.beat:
             await self._registrations.register_address(name, host, given.sender)
         return {

@@ -207,14 +207,14 @@ class Registrations:
             if not self._registry.is_connected(*key_of(record)):
                 await self.remove(record)
 
-    async def renew(self, name: NacosName, host: Host) -> Record | None:
+    async def renew(self, name: NacosName, host: Host, sender: str) -> Record | None:
         """Handle a heartbeat. Return the record, or None if the host must be registered again."""
         record = await self.find_latest(name, await self.locate(name, host))
         if record is None:
             return None
         try:
             if not self._registry.is_connected(*key_of(record)):
-                await self._registry.renew(*key_of(record))
+                await self._registry.renew(*key_of(record), sender=sender)
                 if record.cause == "nacos_unhealthy":
                     await self._registry.set_health(*key_of(record), "passing")
         except (UnknownService, UnknownInstance, UnknownSession):
@@ -343,6 +343,7 @@ class Registrations:
             why=why,
             cause=cause,
             checks=checks,
+            sender=sender,
         )
         if before is not None and before.cause == "nacos_disabled" and host.enabled:
             await registry.set_health(service, instance.id, health, why, cause=cause)

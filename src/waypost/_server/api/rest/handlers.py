@@ -85,6 +85,7 @@ async def register(call: Call, body: Registration) -> Response:
     done = await call.registry.register(
         instance,
         ttl_ms=body.ttl_ms,
+        sender=call.sender,
         health=body.health,
         why=body.why,
         checks=call.checks_of(body, instance),
@@ -102,7 +103,7 @@ async def register(call: Call, body: Registration) -> Response:
 async def renew(call: Call) -> Response:
     """Renew an instance's lease."""
     incarnation = incarnation_of(call) if call.request.query_string else 0
-    revision = await call.registry.renew(call.service, call.id, incarnation)
+    revision = await call.registry.renew(call.service, call.id, incarnation, call.sender)
     warnings = call.state.address_tests.take_warnings(call.service, call.id)
     return json_response(Renewed(revision, warnings))
 
@@ -167,13 +168,14 @@ async def _perform(call: Call, item: BatchItem) -> BatchResult:
             done = await registry.register(
                 instance,
                 ttl_ms=item.ttl_ms,
+                sender=call.sender,
                 health=item.health,
                 why=item.why,
                 checks=call.checks_of(item, instance),
             )
             return BatchResult(200, done.revision, done.incarnation)
         case RenewItem():
-            revision = await registry.renew(service, item.id, item.incarnation)
+            revision = await registry.renew(service, item.id, item.incarnation, call.sender)
         case DeregisterItem():
             revision = await registry.deregister(service, item.id, item.incarnation)
         case SetHealthItem():

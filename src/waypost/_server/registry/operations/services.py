@@ -10,6 +10,7 @@ coroutines of ``NodeRegistry``.
 import asyncio
 import contextlib
 from collections.abc import Iterator, Mapping
+from functools import partial
 
 import msgspec
 
@@ -48,6 +49,7 @@ from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     Principal,
+    origin_of,
     require,
     require_request,
 )
@@ -164,6 +166,7 @@ class NodeRegistry:
         why: str = "",
         cause: Cause = "",
         checks: tuple[Check, ...] | None = None,
+        sender: str = "",
     ) -> Registered:
         """Register an instance that is kept alive by ``renew`` calls instead of a connection.
 
@@ -176,6 +179,7 @@ class NodeRegistry:
             why: The reason for the health state.
             cause: The state of another API that ``health`` represents.
             checks: The checks that replace the instance's current checks, or None to keep them.
+            sender: The client's address, if known, which lets the node test a silent port.
 
         Returns:
             The result of the registration.
@@ -205,8 +209,9 @@ class NodeRegistry:
         commands: list[Command] = [command]
         held = node.owned(session) if session else None
         grace_ms = min(suspect_ms, ttl_ms) or ttl_ms
+        origin = origin_of(sender, principal)
         if held is not None and held.ttl_ns == ttl_ms * 10**6 and held.grace_ns == grace_ms * 10**6:
-            node.sessions.renewed(held, node.clock())
+            node.sessions.renewed(held, node.clock(), origin)
         elif session:
             assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
             # The permission to register with a session includes the permission to attach it.
@@ -215,28 +220,20 @@ class NodeRegistry:
         # If there are two commands, the first is an Attach. That command creates the session even
         # if the registration is rejected, so always track the session's lease.
         if len(commands) == 2:
-            self.node.own_session(
-                session, Attachment(unwrap(done.outcomes[0])), ttl_ms, grace_ms, None
-            )
+            attachment = Attachment(unwrap(done.outcomes[0]))
+            node.own_session(session, attachment, ttl_ms, grace_ms, None, origin)
         try:
             return Registered(
                 done.revision, unwrap(done.outcomes[-1]), instance, row is None, has_new_address
             )
-        # Another node has just expired the session. Stop tracking the session, and retry the
-        # registration below.
-        except UnknownSession:
+        except UnknownSession:  # Another node has just expired the session.
             self.node.sessions.ended(session)
-        return await self.register(
-            instance,
-            ttl_ms=ttl_ms,
-            suspect_ms=suspect_ms,
-            health=health,
-            why=why,
-            cause=cause,
-            checks=checks,
-        )
+        again = partial(self.register, instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms)
+        return await again(health=health, why=why, cause=cause, checks=checks, sender=sender)
 
-    async def renew(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
+    async def renew(
+        self, service: str, instance_id: str, incarnation: int = 0, sender: str = ""
+    ) -> Revision:
         """Renew the lease of an instance that was registered with ``register``."""
         lease = _lease_of(service, instance_id)
         # This grant includes the permission to see the service, so no filtered view is needed.
@@ -260,15 +257,15 @@ class NodeRegistry:
                 "be renewed. To renew an instance over HTTP, register it over HTTP."
             )
         held = self.node.owned(record.session)
-        is_suspect = has_silent_session(record)
+        is_suspect, origin = has_silent_session(record), origin_of(sender, PRINCIPAL.get())
         if held is not None and not is_suspect:
-            self.node.sessions.renewed(held, self.node.clock())
+            self.node.sessions.renewed(held, self.node.clock(), origin)
         else:
-            await self._renew_elsewhere(record.session, is_suspect=is_suspect)
+            await self._renew_elsewhere(record.session, origin, is_suspect=is_suspect)
             self.unfiltered.record(service, instance_id)  # An eviction may have come first.
         return self.node.revision
 
-    async def _renew_elsewhere(self, lease: str, *, is_suspect: bool) -> None:
+    async def _renew_elsewhere(self, lease: str, origin: str, *, is_suspect: bool) -> None:
         """Forward a renewal to the node that owns the session, or take the session over on failure.
 
         A suspect session is always reattached to this node, because reattaching clears the suspect
@@ -284,7 +281,7 @@ class NodeRegistry:
                 return
         done = await self.write([Attach(lease, node.name, session.ttl_ms, session.grace_ms)])
         attachment = Attachment(unwrap(done.outcomes[0]))
-        node.own_session(lease, attachment, session.ttl_ms, session.grace_ms, None)
+        node.own_session(lease, attachment, session.ttl_ms, session.grace_ms, None, origin)
 
     async def deregister(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
         """Remove an instance. An incarnation of 0 matches any incarnation."""

@@ -199,8 +199,9 @@ class OwnedSessions:
         self._push(held, held.last_contact_ns + first_ns)
         return held
 
-    def renewed(self, held: OwnedSession, now_ns: int) -> None:
-        """Record an explicit renewal of a session's lease."""
+    def renewed(self, held: OwnedSession, now_ns: int, origin: str = "") -> None:
+        """Record an explicit renewal, which also restores the origin after a restart."""
+        held.origin = held.origin or origin
         held.last_contact_ns = now_ns
 
     def ended(self, session: str) -> None:
@@ -360,9 +361,8 @@ class OwnedSessions:
         is_in_grace = now_ns < silent.grace_until_ns
         self._push(held, min(due_ns, silent.grace_until_ns) if is_in_grace else due_ns)
         if silent.is_dead and not is_in_grace:
-            why = (
-                "lease expired: its port is closed" if idle_ns > held.ttl_ns else "connection lost"
-            )
+            has_ended = idle_ns >= _trusted_ns(held)
+            why = "lease expired: its port is closed" if has_ended else "connection lost"
             self._propose(Expire(held.id, held.attachment, why))
             return
         command = self._report(held.id, held.attachment, idle_ns // 1_000_000)
