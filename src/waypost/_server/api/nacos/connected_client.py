@@ -466,7 +466,7 @@ class ConnectedClient(GrpcConnection):
             case payloads.BatchInstanceRequest():
                 name, hosts = request.name(principal), request.instances or []
                 await clients.registrations.replace_all(
-                    name, hosts, await self._session_of(principal)
+                    name, hosts, await self._session_of(principal), self.client_info.address
                 )
                 if self._standby is not None:
                     self._standby.forget_service(name, but={id_of(name, each) for each in hosts})

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from waypost._protocol.commands import Command, Deregister, Register, SetHealth
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import join_host_port
+from waypost._server.catalog.leases import has_silent_session
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.services import ServiceEntry, key_of
 from waypost._server.features.container import Features
@@ -221,7 +222,9 @@ class Registrations:
             return None
         return record
 
-    async def replace_all(self, name: NacosName, hosts: list[Host], session: SessionId) -> None:
+    async def replace_all(
+        self, name: NacosName, hosts: list[Host], session: SessionId, sender: str = ""
+    ) -> None:
         """Replace all of a session's hosts in a service with the given hosts."""
         if len(hosts) > BATCH_MAX or not all(host.ephemeral for host in hosts):
             raise Invalid(
@@ -238,6 +241,12 @@ class Registrations:
             commands += _commands(name, host, service, self.find(name, host), session)
         opened = catalog.sessions.find(session)
         held = [] if opened is None else [record.instance for record in catalog.held(opened)]
+        if not hosts:
+            # Clients deregister a batch by sending an empty one. The hosts may belong to an earlier
+            # connection, and only their address shows that it was this client's.
+            async for record in cooperatively(catalog.records(service)):
+                if has_silent_session(record) and record.instance.host == sender:
+                    held.append(record.instance)
         gone = [each for each in held if each.id not in retained and name_of(each) == name]
         commands += [Deregister(each.service, each.id) for each in gone]
         if commands:
