@@ -74,9 +74,9 @@ class SimulatedConnections:
         """Open a connection for each session that an entry has attached to this node."""
         sessions = self.liveness.sessions
         self.liveness.applied(applied)
-        check_not_evicted(applied)
-        for report in applied.silences:
-            self._marks.hit(f"silent provider {report.stage}")
+        check_not_evicted(applied, self._replica.catalog)
+        if any(session.id.startswith(SILENT) for session in applied.silenced):
+            self._marks.hit("silent provider kept")
         for session_id in applied.reattached:
             session = self._replica.catalog.sessions.find(session_id)
             if session is not None and session.node == self._name:

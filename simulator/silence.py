@@ -1,7 +1,7 @@
 """The providers of the ``silence`` fault, and the check that they stay registered.
 
 The providers stay alive and never close their connections, and a run is much shorter than the
-hold time. None of them may therefore be evicted, whatever else fails.
+hold time. Whatever else fails, only a suspect may therefore be evicted, and never the last one.
 """
 
 from typing import Final
@@ -10,7 +10,8 @@ from simulator.plan import MS
 from simulator.violation import Violation
 from waypost._consensus.core.contract import Ns
 from waypost._protocol.commands import Attach, Command, Outcome, Register
-from waypost._server.catalog.state import Applied
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Applied, Catalog
 from waypost.errors import WaypostError
 from waypost.model import Instance
 from waypost.model._limits import TTL_MS_MIN
@@ -26,19 +27,20 @@ def silent_providers(name: str, nodes: tuple[str, str]) -> list[Command]:
     commands: list[Command] = []
     for number, node in enumerate(nodes * 3):
         session = f"{SILENT}{name}-{number}"
-        instance = Instance(SILENT + name, f"i{number}", "10.0.0.1", 1 + number)
+        instance = Instance(SILENT + name, f"i{number}", f"{name}.invalid", 1 + number)
         commands += [Attach(session, node, TTL_MS_MIN, 100), Register(instance, session)]
     return commands
 
 
-def check_not_evicted(applied: Applied) -> None:
-    """Check that an entry did not remove a provider that is only silent."""
-    for service, kind, _, _ in applied.entry.changes:
-        if kind == "down" and service.startswith(SILENT):
+def check_not_evicted(applied: Applied, catalog: Catalog) -> None:
+    """Check that an entry did not remove a provider that is heard or needed."""
+    for service, kind, _, row in applied.entry.changes:
+        is_evicted = kind == "down" and service.startswith(SILENT)
+        if is_evicted and not (unpack(row).suspect and catalog.service(service)):
             raise Violation(
                 "silence",
                 f"Entry {applied.entry.revision} evicted a live provider of {service}, although "
-                "many providers fell silent together.",
+                "it was not suspect, or the service has no other instance.",
             )
 
 

@@ -762,17 +762,17 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "L2",
         "silent-providers-are-evicted-together",
-        "waypost._server.registry.sessions.leases",
-        "if self._pause.keeps(held.id, interval_ns=held.interval_ns):",
-        "if False:",
+        "waypost._server.catalog.eviction",
+        "return self._counts[version, False] >= self._counts[version, True]",
+        "return True",
         ("simulate",),
     ),
     Mutant(
         "L2",
         "providers-of-a-lost-node-are-evicted-together",
         "waypost._server.registry.sessions.lost_nodes",
-        "elif not self._pause.keeps(session):",
-        "else:",
+        "self._report(session, attachment, silent_ms)",
+        "Expire(session, attachment)",
         ("simulate",),
     ),
     # Watches

@@ -102,7 +102,7 @@ async def test_only_the_leases_of_a_lost_node_expire(
     assert has(leader, "kept")
     changes = leader.node.catalog.since("orders", revision)
     assert changes is not None
-    assert "was unreachable" in changes[-1].record.why
+    assert "lease expired" in changes[-1].record.why
 
 
 async def test_renewal_at_another_node_reaches_the_lease_owner(cluster: Cluster) -> None:

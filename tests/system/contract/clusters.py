@@ -147,13 +147,12 @@ class Cluster(clusters.Cluster):
             await self.up[name].node.barrier()
 
     async def clear(self) -> None:
-        """Remove the instances of earlier tests, whose abandoned leases would pause eviction."""
+        """Remove the instances of earlier tests, which would otherwise stay as suspects."""
         name = self.names[0]
         if commands := list[Command](starmap(Deregister, await self.state(name))):
             await self.up[name].registry.write(commands)
         for server in self.up.values():  # A follower may not have applied the removals yet.
             await server.node.barrier()
-        await wait_until(lambda: not any(self.status(each).eviction_paused for each in self.names))
 
     def _is_ready(self) -> bool:
         nodes = [server.node for server in self.up.values()]

@@ -38,28 +38,29 @@ class Heartbeats:
 async def outlast_a_lease(
     cluster: Cluster, name: str, recorder: WatchRecorder, service: str, ttl_ms: int = TTL_MS
 ) -> None:
-    """Register an instance that sends no heartbeats, and wait until it has expired."""
+    """Register an instance that sends no heartbeats, and wait until it is suspect."""
     async with cluster.peer(name) as silent:
         await silent.attach(f"s-{service}-silent", ttl_ms=ttl_ms, grace_ms=0)
         await silent.register(service, "silent", f"s-{service}-silent")
-        await recorder.next_of("down", "silent")
+        await recorder.next_of("changed", "silent")
 
 
-async def test_silent_provider_expires_after_its_lease(cluster: Cluster, service: str) -> None:
+async def test_silent_provider_is_evicted_after_two_leases(cluster: Cluster, service: str) -> None:
     async with (
         cluster.peer(cluster.names[-1]) as silent,
         cluster.client() as consumer,
         client_watch(consumer, service) as recorder,
     ):
         await silent.attach(f"s-{service}", ttl_ms=TTL_MS, grace_ms=GRACE_MS)
+        await consumer.register(service, port=80, id="heard")
         began = time.monotonic()
         await silent.register(service, "o1", f"s-{service}")
 
         gone = await recorder.next_of("down", "o1")
 
-        assert time.monotonic() - began >= TTL_MS / 1000 - 0.05
+        assert time.monotonic() - began >= 2 * TTL_MS / 1000 - 0.05
         assert "lease expired" in gone.record.why
-        assert recorder.kinds == ["up", "down"]
+        assert recorder.kinds == ["up", "up", "changed", "down"]
 
 
 async def test_heartbeats_keep_an_instance_past_its_ttl(cluster: Cluster, service: str) -> None:
@@ -157,8 +158,7 @@ async def test_moved_session_survives_its_old_connection(cluster: Cluster, servi
         assert [c.kind for c in changes] == ["up"]
 
         await heartbeats.stop()
-        gone = await recorder.next_of("down", "o1")
-        assert "lease expired" in gone.record.why
+        assert (await recorder.next_of("changed", "o1")).record.suspect
 
 
 async def test_http_lease_can_be_renewed_at_any_node(cluster: Cluster, service: str) -> None:
@@ -213,50 +213,51 @@ async def test_moved_http_lease_can_be_renewed_at_its_old_node(
         assert (await first_http.post(f"{path}/renew")).status_code == 200
 
 
-async def test_mass_silence_across_nodes_pauses_eviction(cluster: Cluster, service: str) -> None:
+async def test_silent_service_is_kept_across_nodes(cluster: Cluster, service: str) -> None:
     async def register(number: int) -> None:
         # Connecting over HTTP could take so long that the leases would not start together.
         registry = cluster.up[cluster.names[number % len(cluster.names)]].registry
-        instance = Instance(service, f"o{number}", "127.0.0.1", 1 + number)
+        instance = Instance(service, f"o{number}", "web.invalid", 1 + number)
         await registry.register(instance, ttl_ms=1_500)
 
-    def is_paused_for(count: int) -> bool:
-        return {cluster.status(name).eviction_paused for name in cluster.names} == {count}
+    def has_silent(count: int) -> bool:
+        return {len(each.node.catalog.services.silent) for each in cluster.up.values()} == {count}
 
     await asyncio.gather(*map(register, range(3)))
-    await wait_until(lambda: is_paused_for(3))
-    assert "Eviction is paused" in str(cluster.status(cluster.names[0]).problems)
+    await wait_until(lambda: has_silent(3))
     async with cluster.client() as consumer, cluster.http(cluster.names[0]) as http:
         assert len((await consumer.resolve(service)).records) == 3
         for number in range(3):
             path = f"/services/{service}/instances/o{number}"
             assert (await http.post(f"{path}/renew")).status_code == 200
             await http.delete(path)
-    await wait_until(lambda: is_paused_for(0))
+    await wait_until(lambda: has_silent(0))
 
 
 @on(REPLICATED)
-async def test_pause_for_silent_agents_survives_the_loss_and_restart_of_a_node(
+async def test_instances_of_silent_agents_survive_the_loss_and_restart_of_a_node(
     faulty: Cluster, service: str
 ) -> None:
     session = Check(ALIVE, ttl_ms=2_000)
     commands: list[Command] = [PutCheck("", "", "consumer", session, "passing")]
     for machine in ("m1", "m2"):
         commands.append(PutCheck("", "", machine, session, "passing"))
-        commands.append(Register(Instance(service, machine, "127.0.0.1", 1, node=machine), ""))
+        commands.append(
+            Register(Instance(service, machine, f"{machine}.invalid", 1, node=machine), "")
+        )
 
-    def is_paused() -> bool:
-        return {faulty.status(name).eviction_paused for name in faulty.up} == {2}
+    def are_silent() -> bool:
+        return {len(each.node.catalog.services.silent) for each in faulty.up.values()} == {2}
 
     async with faulty.client() as consumer, client_watch(consumer, service) as recorder:
         lost = faulty.leader_or_any()
         await faulty.up[lost].registry.write(commands)
-        await wait_until(is_paused)
+        await wait_until(are_silent)
 
         await faulty.kill(lost)
         await asyncio.sleep(5)  # The node's checks move after 2 s, and get a new TTL.
         await faulty.start(lost)
-        await wait_until(is_paused)
+        await wait_until(are_silent)
 
         await consumer.register(service, port=80, id="last")
         await recorder.next_of("up", "last")
@@ -284,7 +285,7 @@ async def test_live_provider_survives_the_loss_of_its_node(faulty: Cluster, serv
 
 
 @on(REPLICATED)
-async def test_instance_lost_with_its_node_expires_after_one_lease(
+async def test_instance_lost_with_its_node_is_suspect_after_one_lease(
     faulty: Cluster, service: str
 ) -> None:
     lost = faulty.leader_or_any()
@@ -295,9 +296,8 @@ async def test_instance_lost_with_its_node_expires_after_one_lease(
             await recorder.next_of("up")
             began = time.monotonic()
             await faulty.kill(lost)
-        gone = await recorder.next_of("down")
 
-        assert "lease expired" in gone.record.why
+        assert (await recorder.next_of("changed")).record.suspect
         assert time.monotonic() - began >= TTL_MS / 1000 - 0.05
 
 

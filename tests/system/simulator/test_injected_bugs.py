@@ -22,10 +22,10 @@ from waypost._consensus.core.raft import RaftCore
 from waypost._consensus.epochs.handover import Handover
 from waypost._protocol.commands import PutKey
 from waypost._server.catalog.draft import Draft, Miss
+from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.registry.reads.watches import Watches
-from waypost._server.registry.sessions.eviction_pause import EvictionPause
 
 SEEDS_MAX = 60
 InjectBug = Callable[[pytest.MonkeyPatch], None]
@@ -90,7 +90,7 @@ def publish_changes_in_reverse(patch: pytest.MonkeyPatch) -> None:
 
 
 def evict_silent_providers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(EvictionPause, "keeps", lambda self, subject, interval_ns=0: False)
+    patch.setattr(Census, "is_half_heard", lambda self, record: True)
 
 
 BUGS: dict[InjectBug, tuple[Engine, tuple[str, ...]]] = {

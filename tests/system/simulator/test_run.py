@@ -55,7 +55,6 @@ REACHED = (
     "batch done",
     "session moved",
     "silent provider kept",
-    "silent provider heard",
     "attack rejected: secret",
     "attack rejected: key",
     "attack rejected: denied",

@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 from tests.support.routing import canary_rule, rejecting_rule
 from waypost._protocol.offers import HEAVIEST, Offers, candidate_of
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.unconfirmed import WHY_UNCONFIRMED
-from waypost.model import HEALTHS, Instance, Record
+from waypost.model import HEALTHS, Instance, Record, Silence
 
 OWN_WEIGHTS = st.lists(st.floats(0.01, 65_535), min_size=1, max_size=60)
 SPLIT = RoutingRule({"a": 80, "b": 20, "zero": 0}, rejected=("bad",))
@@ -19,24 +18,24 @@ def record(text: str, weight: float | None = None) -> Record:
     """Return the instance for a version, which a health state or a kind of suspect can follow."""
     version, _, state = text.partition(":")
     health = state if state in HEALTHS else "passing"
-    why = WHY_UNCONFIRMED if state == "restored" else ""
+    silence = {"suspect": Silence("session", 0, 1), "restored": Silence("restore", 0, 1)}.get(state)
     instance = Instance("web", "i", "127.0.0.1", 80, weight, version=version)
-    return Record(instance, health, 0, why, state in ("suspect", "restored"), "", 1)
+    return Record(instance, health, 0, "", silence is not None, "", 1, silence)
 
 
 @pytest.mark.parametrize(
     ("rule", "instances", "expected"),
     [
-        (None, "a b:warning a:suspect a:critical a:draining", "50 50 spare down (down)"),
-        (None, "a:suspect b:restored", "100 spare"),
+        (None, "a b:warning a:suspect a:critical a:draining", "50 50 (spare) down (down)"),
+        (None, "a:suspect b:restored", "100 (spare)"),
         (SPLIT, "a b b other zero bad", "80 10 10 (spare) (spare) (spare)"),
-        (SPLIT, "a:suspect b b:suspect", "80 20 spare"),
+        (SPLIT, "a:suspect b b:suspect", "80 20 (spare)"),
         (SPLIT, "a:critical b", "down 100"),
         (SPLIT, "other:suspect zero", "100 (spare)"),
         (SPLIT, "zero bad", "100 (spare)"),
-        (SPLIT, "a:restored bad", "spare 100"),
+        (SPLIT, "a:restored bad", "(spare) 100"),
         (canary_rule("new"), "a:suspect new", "95 5"),
-        (canary_rule("new"), "a b:suspect new", "95 spare 5"),
+        (canary_rule("new"), "a b:suspect new", "95 (spare) 5"),
         (ROLLED_BACK, "a bad bad:critical", "100 (spare) (down)"),
         (ROLLED_BACK, "a:critical bad", "down 100"),
         (ROLLED_BACK, "a:critical bad:critical", "down (down)"),

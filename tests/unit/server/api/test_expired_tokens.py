@@ -1,5 +1,6 @@
 """Every API refuses an expired token as expired, and keeps the token's instances."""
 
+import asyncio
 import secrets
 from collections.abc import AsyncIterator
 from functools import partial
@@ -13,11 +14,12 @@ from tests.support.secured import administer, bearer, connected, connection_stri
 from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.test_login import SESSION, log_in
 from waypost._protocol import wire
+from waypost._protocol.commands import Register
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.offers import serving
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost.model import is_pickable
+from waypost.model import Instance, is_pickable
 
 pytestmark = pytest.mark.virtual_time
 
@@ -25,8 +27,8 @@ LIFETIME_MS = 600_000
 SHORT_LEASE = '{"preserved.heart.beat.timeout": "1000", "preserved.ip.delete.timeout": "2000"}'
 EUREKA = {
     "instanceId": "eureka",
-    "hostName": "127.1.0.1",
-    "ipAddr": "127.1.0.1",
+    "hostName": "eureka.invalid",
+    "ipAddr": "eureka.invalid",
     "app": "EUREKA",
     "status": "UP",
     "port": {"$": 80, "@enabled": "true"},
@@ -93,15 +95,11 @@ async def test_every_api_reports_an_expired_token(node: LocalServer) -> None:
     assert (view.tokens, view.ends_in_ms, view.is_expired) == (0, 0, True)
 
 
-async def test_single_provider_of_each_api_outlives_its_token(
-    node: LocalServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The providers fall silent together, which would also pause their eviction.
-    monkeypatch.setattr("waypost._server.registry.sessions.eviction_pause.TOGETHER_MIN", 100)
+async def test_single_provider_of_each_api_outlives_its_token(node: LocalServer) -> None:
     token, catalog = await allow(node, "ci"), node.node.catalog
     put = partial(node.request, method="PUT", headers=bearer(token))
     post = partial(put, method="POST")
-    nacos = {"serviceName": "nacos", "ip": "127.1.0.2", "port": 80, "metadata": SHORT_LEASE}
+    nacos = {"serviceName": "nacos", "ip": "nacos.invalid", "port": 80, "metadata": SHORT_LEASE}
     check = {"TTL": "2s", "Status": "passing"}
     async with connected(node, token) as peer:
         await put(
@@ -118,19 +116,20 @@ async def test_single_provider_of_each_api_outlives_its_token(
         await put(
             "/api/v1/services/rest/instances/r",
             201,
-            json={"host": "127.1.0.4", "port": 80, "ttl": 2},
+            json={"host": "rest.invalid", "port": 80, "ttl": 2},
         )
         await post("/nacos/v1/ns/instance", params=nacos)
         await post("/eureka/apps/EUREKA", 204, json={"instance": EUREKA})
         await peer.attach("s", ttl_ms=2_000, grace_ms=0)
-        await peer.register("native", "n", "s")
+        await peer.write(Register(Instance("native", "n", "native.invalid", 80), "s"))
 
         await expire_tokens(node)
         assert (await peer.fault(0)).code == "token-expired"
-    await wait_until(lambda: node.node.eviction_pause.instances_kept == 6, "six instances are kept")
+    await asyncio.sleep(30)
 
     assert len(catalog.service_names()) == 7
-    assert all(serving(catalog.records(name), None) for name in catalog.service_names())
+    down = [name for name in catalog.service_names() if not serving(catalog.records(name), None)]
+    assert down == ["consul"], "a single TTL check turns critical on time"
     await administer(node, "revoke", "ci")
     assert not catalog.service_names()
 
@@ -142,11 +141,11 @@ async def test_client_keeps_its_caches_and_resumes_without_a_gap(
     file.write_text(connection_string_for(node, await allow(node, "ci")))
     connect = partial(waypost.connect, f"@{file}", cache_dir=tmp_path / "cache")
     async with connect() as registry:
-        await registry.register("orders", host="127.0.0.1", port=80, ttl=1, wait=True)
+        await registry.register("orders", host="orders.invalid", port=80, ttl=1, wait=True)
         (before,) = (await registry.resolve("orders")).records
 
         await expire_tokens(node)
-        await wait_until(lambda: node.node.eviction_pause.instances_kept, "the instance is kept")
+        await wait_until(lambda: catalog.services.silent, "the instance is kept")
         assert (await registry.resolve("orders")).source == "cache"
         caplog.clear()
         async with connect() as restarted:

@@ -166,18 +166,6 @@ async def test_lane_is_not_listed_as_an_mcp_server(scenario: Scenario) -> None: 
     assert await scenario.urls() == [f"{ordinary.origin}/mcp"]
 
 
-@pytest.mark.virtual_time
-async def test_expired_lane_is_no_last_resort(server: LocalServer) -> None:
-    instances = [Instance(name, "a", "127.0.9.9", 1) for name in ("web~fix", "pay")]
-    await server.registry.write([ENABLE])
-    for instance in instances:
-        await server.registry.register(instance, ttl_ms=1_000)
-    await wait_until(lambda: not server.node.catalog.services, "the leases have expired")
-
-    assert len(server.node.expired_instances) == 2
-    assert (await server.node.expired_instances.of("web"))[1] == []
-
-
 async def test_lookup_of_a_lane_falls_back_only_without_an_instance(server: LocalServer) -> None:
     async def found() -> list[str]:
         response = await server.request("/api/v1/services/web?lane=Fix")

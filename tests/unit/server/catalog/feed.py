@@ -95,14 +95,13 @@ class Feed:
 def check_invariants(catalog: Catalog) -> None:
     """Check the catalog's counters and indexes against its records."""
     services = catalog.services.by_name
-    instances = orphans = 0
+    instances, silent = 0, set[tuple[str, str]]()
     held: dict[str, list[tuple[str, str]]] = {}
     for name, service in services.items():
         assert service.name == name
         assert service
         assert 0 < service.revision <= catalog.revision
         instances += len(service)
-        found: list[str] = []
         for instance_id, record in service.items():
             assert (record.instance.service, record.instance.id) == (name, instance_id)
             assert record.instance.incarnation > 0
@@ -112,16 +111,11 @@ def check_invariants(catalog: Catalog) -> None:
             assert service.rows[instance_id] == pack(record)
             if record.session:
                 held.setdefault(record.session, []).append((name, instance_id))
-            elif record.suspect:
-                found.append(instance_id)
-        assert sorted(found) == sorted(service.orphans)
-        assert (name in catalog.services.orphaned) == bool(found)
-        orphans += len(found)
-        if service.bucket is not None:
-            assert 0 <= service.bucket.level < service.bucket.capacity * 30_000
-    assert set(catalog.services.orphaned) <= set(services)
+            assert record.suspect == (record.silence is not None)
+            if record.suspect:
+                silent.add((name, instance_id))
     assert catalog.services.instance_count == instances
-    assert catalog.services.orphan_count == orphans
+    assert set(catalog.services.silent) == silent
     assert len(catalog.sessions) == sum(1 for _ in catalog.sessions)
     by_node: dict[str, set[str]] = {}
     for session in catalog.sessions:

@@ -1,10 +1,8 @@
 """A slow, simple reference implementation of the catalog that shares none of its code.
 
-It scans one flat list of dicts, computes the eviction rate with fractions, and shares no values.
+It scans one flat list of dicts, and shares no values.
 """
 
-from fractions import Fraction
-from math import ceil
 from typing import Any
 
 from waypost._protocol.commands import (
@@ -30,10 +28,6 @@ class Naive:
         self.serial = 0
         self.entries: list[Entry] = []
         self.sessions: dict[str, Entry] = {}
-        self.queue: list[tuple[str, str]] = []
-        """The orphans of all services, oldest first."""
-        self.tokens: dict[str, tuple[Fraction, int, int]] = {}
-        """The remaining evictions, the capacity and the time of the last update, by service."""
         self.changes: list[tuple[int, str, Entry, int]] = []
 
     def apply(self, index: int, batch: LogBatch) -> list[list[int | str]]:
@@ -45,7 +39,7 @@ class Naive:
         if isinstance(command, Register):
             return self._register(command)
         if isinstance(command, Sweep):
-            return self._sweep()
+            return self._sweep(command)
         if isinstance(command, Deregister | SetHealth):
             return self._to_instance(command)
         return self._to_session(command)
@@ -61,9 +55,8 @@ class Naive:
                 return "invalid"
             incarnation = incarnation or self._new()
         elif incarnation == 0:
-            orphan = (given.service, given.id) in self.queue
             has_moved = held["content"][:2] != (given.host, given.port)
-            is_new = orphan or has_moved or held["session"] != command.session
+            is_new = has_moved or held["session"] != command.session
             incarnation = self._new() if is_new else held["incarnation"]
         elif incarnation < held["incarnation"]:
             return "superseded"
@@ -102,7 +95,6 @@ class Naive:
             entry["since"] = held["since"]
         if {**held, "revision": 0} == {**entry, "revision": 0}:
             return incarnation
-        self._leave_queue(entry)
         self._set(held, entry)
         return incarnation
 
@@ -136,8 +128,7 @@ class Naive:
             }
             for entry in self._of(name):
                 if entry["suspect"]:
-                    why = "" if entry["why"] == "connection lost" else entry["why"]
-                    self._set(entry, {"suspect": False, "why": why})
+                    self._set(entry, {"suspect": False})
             return int(self.sessions[name]["attachment"])
         if isinstance(command, Detach):
             if name not in self.sessions:
@@ -151,62 +142,29 @@ class Naive:
         if isinstance(command, Suspect):
             fresh = [entry for entry in self._of(name) if not entry["suspect"]]
             for entry in fresh:
-                self._set(entry, {"suspect": True, "why": entry["why"] or "connection lost"})
+                self._set(entry, {"suspect": True})
             return len(fresh)
         return self._expire(name, command.why or "lease expired")
 
     def _expire(self, session: str, why: str) -> int:
+        entries = self._of(session)
+        for entry in entries:
+            self._drop(entry, why)
+        del self.sessions[session]
+        return len(entries)
+
+    def _sweep(self, command: Sweep) -> int:
         evicted = 0
-        of_session = self._of(session)
-        waiting = {service for service, _ in self.queue}
-        # The size of a service is measured once per command, before any eviction.
-        sizes = {entry["service"]: self._size(entry["service"]) for entry in of_session}
-        for entry in of_session:
-            service = entry["service"]
-            if service not in waiting and self._allowed(service, sizes[service]):
+        for service, instance_id, revision, why in command.evictions:
+            entry = self._get(service, instance_id)
+            if entry is not None and entry["revision"] == revision:
                 self._drop(entry, why)
                 evicted += 1
-                continue
-            if entry["why"] not in ("", "connection lost"):
-                self._set(entry, {"suspect": True, "session": ""})
-            else:
-                self._set(entry, {"suspect": True, "session": "", "why": why})
-            self.queue.append((service, entry["id"]))
-        del self.sessions[session]
         return evicted
-
-    def _sweep(self) -> int:
-        evicted = 0
-        for service in sorted({service for service, _ in self.queue}):
-            size = self._size(service)
-            for name, instance_id in list(self.queue):
-                if name == service and self._allowed(service, size):
-                    entry = self._get(name, instance_id)
-                    assert entry is not None
-                    self._drop(entry, "lease expired; eviction was rate-limited")
-                    evicted += 1
-        return evicted
-
-    def _allowed(self, service: str, size: int) -> bool:
-        capacity = max(5, ceil(Fraction(3, 10) * size))
-        left = Fraction(capacity)
-        if service in self.tokens:
-            before, limit, at_ms = self.tokens[service]
-            limit = max(limit, capacity)
-            refilled = before + Fraction(limit * (self.now_ms - at_ms), 30_000)
-            if refilled < limit:
-                left, capacity = refilled, limit
-        if left < 1:
-            return False
-        self.tokens[service] = left - 1, capacity, self.now_ms
-        return True
 
     def _new(self) -> int:
         self.serial = max(self.serial + 1, self.index)
         return self.serial
-
-    def _size(self, service: str) -> int:
-        return sum(entry["service"] == service for entry in self.entries)
 
     def _get(self, service: str, instance_id: str) -> Entry | None:
         for entry in self.entries:
@@ -224,15 +182,8 @@ class Naive:
 
     def _drop(self, entry: Entry, why: str) -> None:
         self.entries.remove(entry)
-        self._leave_queue(entry)
         entry["why"] = why
         self._record("down", entry)
-        if self._size(entry["service"]) == 0:
-            self.tokens.pop(entry["service"], None)
-
-    def _leave_queue(self, entry: Entry) -> None:
-        if (entry["service"], entry["id"]) in self.queue:
-            self.queue.remove((entry["service"], entry["id"]))
 
     def _record(self, kind: str, entry: Entry) -> None:
         entry["revision"] = self.index

@@ -241,11 +241,11 @@ def test_suspect_flag_is_independent_of_checks() -> None:
     feed.one(put(status="passing"))
 
     feed.one(Suspect("s-1", attachment))
-    assert (feed.record().suspect, feed.record().why) == (True, "connection lost")
+    assert (feed.record().suspect, feed.record().why) == (True, "")
     feed.one(report("critical", "503"))
     assert (feed.record().suspect, feed.record().why) == (True, "check 'http' is critical")
     feed.one(report("passing"))
-    assert (feed.record().suspect, feed.record().why) == (True, "connection lost")
+    assert (feed.record().suspect, feed.record().why) == (True, "")
     feed.attach()
     assert (feed.record().suspect, feed.record().why) == (False, "")
 

@@ -26,7 +26,7 @@ from waypost._protocol.commands import (
 )
 from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.history import History
-from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.snapshot_format import digest, dump
 from waypost._server.catalog.state import Catalog
 from waypost.errors import ERRORS_BY_CODE
 from waypost.model import Health
@@ -399,12 +399,11 @@ def test_suspect_marks_all_instances_of_the_session() -> None:
 
     assert [change.kind for change in feed.changes] == ["changed", "changed"]
     assert feed.record("i-1").suspect
-    assert feed.record("i-1").why == "connection lost"
+    assert feed.record("i-1").why == ""
     assert feed.record("i-1").session == "s-1"
     assert feed.record("i-1", "carts").suspect
     assert feed.record("i-1", "carts").why == "slow"
     assert not feed.record("i-2").suspect
-    assert feed.catalog.services.orphan_count == 0
     assert feed.one(Suspect("s-1", attachment)) == 0
     assert not feed.changes
 
@@ -478,7 +477,7 @@ def test_health_update_keeps_the_suspect_flag() -> None:
     assert feed.record().suspect
 
 
-def test_detach_ignores_the_eviction_limit() -> None:
+def test_detach_removes_all_instances_of_its_session() -> None:
     feed = Feed()
     feed.attach()
     feed.apply(*[Register(instance(f"i-{number}"), "s-1") for number in range(200)])
@@ -492,7 +491,6 @@ def test_detach_ignores_the_eviction_limit() -> None:
         ("down", "session ended")
     }
     assert len(feed.changes) == 200
-    assert feed.catalog.services.orphan_count == 0
 
 
 def test_detached_session_is_unknown() -> None:
@@ -557,8 +555,8 @@ def expiring_service(
     return feed, expires
 
 
-@pytest.mark.parametrize("size", [1, 2, 5])
-def test_small_service_is_evicted_without_a_limit(size: int) -> None:
+@pytest.mark.parametrize("size", [1, 100])
+def test_dead_providers_are_removed_at_once(size: int) -> None:
     feed, expires = expiring_service(size)
 
     assert feed.apply(*expires) == [1] * size
@@ -566,7 +564,6 @@ def test_small_service_is_evicted_without_a_limit(size: int) -> None:
     assert feed.catalog.service("orders") is None
     assert {change.record.why for change in feed.changes} == {"lease expired"}
     assert len(feed.catalog.sessions) == 0
-    assert feed.catalog.services.orphan_count == 0
 
 
 def test_eviction_keeps_the_reason_of_the_command() -> None:
@@ -577,150 +574,16 @@ def test_eviction_keeps_the_reason_of_the_command() -> None:
     assert [change.record.why for change in feed.changes] == ["node n-1 was lost"]
 
 
-@pytest.mark.parametrize("per_session", [1, 10, 100])
-def test_mass_expiry_evicts_only_30_percent(per_session: int) -> None:
-    feed, expires = expiring_service(100, per_session=per_session)
+def test_sweep_spares_an_instance_that_was_heard_in_the_meantime() -> None:
+    feed, expires = expiring_service(2)
+    feed.apply(*(Suspect(each.session, each.attachment) for each in expires))
+    sweep = Sweep(tuple(("orders", each, feed.catalog.revision, "silent") for each in feed.ids()))
+    feed.attach(expires[0].session)
 
-    outcomes = feed.apply(*expires)
+    assert feed.one(sweep) == 1
 
-    assert sum(map(int, outcomes)) == 30  # type: ignore[arg-type]
-    assert feed.ids() == [f"i-{number:04d}" for number in range(30, 100)]
-    for instance_id in feed.ids():
-        record = feed.record(instance_id)
-        assert (record.suspect, record.session, record.why) == (True, "", "lease expired")
-    assert feed.catalog.services.orphan_count == 70
-    assert len(feed.catalog.sessions) == 0
+    assert feed.ids() == ["i-0000"]
     check_invariants(feed.catalog)
-
-
-def test_rate_limited_evictions_happen_in_expiry_order() -> None:
-    feed, expires = expiring_service(100)
-    feed.apply(*reversed(expires))
-    assert feed.one(Sweep()) == 0
-
-    assert feed.one(Sweep(), later_ms=1_000) == 1
-
-    assert [change.record.instance.id for change in feed.changes] == ["i-0069"]
-    assert [(change.kind, change.record.why) for change in feed.changes] == [
-        ("down", "lease expired; eviction was rate-limited")
-    ]
-    assert feed.one(Sweep(), later_ms=3_500) == 3
-    assert [change.record.instance.id for change in feed.changes] == ["i-0068", "i-0067", "i-0066"]
-    assert feed.one(Sweep(), later_ms=500) == 1
-    assert feed.catalog.services.orphan_count == 65
-
-
-def test_sweeps_clear_a_mass_expiry_in_70_seconds() -> None:
-    feed, expires = expiring_service(1_000, per_session=10)
-    feed.apply(*expires)
-    started_ms = feed.now_ms
-
-    while feed.catalog.services.orphan_count:
-        feed.one(Sweep(), later_ms=1_000)
-
-    assert feed.now_ms - started_ms == 70_000
-    assert feed.catalog.service("orders") is None
-
-
-def test_eviction_budgets_are_per_service() -> None:
-    feed, expires = expiring_service(100)
-    attachment = feed.attach("other")
-    feed.one(Register(instance("i-1", "carts"), "other"))
-    feed.apply(*expires)
-
-    assert feed.one(Expire("other", attachment)) == 1
-
-    assert feed.catalog.service_names() == ["orders"]
-
-
-def test_new_expiry_queues_behind_pending_evictions() -> None:
-    feed, expires = expiring_service(100)
-    feed.apply(*expires[:40])
-    assert feed.catalog.services.orphan_count == 10
-
-    assert feed.one(expires[40], later_ms=5_000) == 0
-
-    assert feed.catalog.services.orphan_count == 11
-    assert feed.one(Sweep()) == 5
-    assert [change.record.instance.id for change in feed.changes] == [
-        f"i-{number:04d}" for number in range(30, 35)
-    ]
-
-
-def test_registration_recovers_an_orphan() -> None:
-    feed, expires = expiring_service(100)
-    feed.apply(*expires)
-    incarnation = feed.record("i-0050").instance.incarnation
-    feed.attach("back")
-
-    assert feed.one(Register(instance("i-0050", incarnation=incarnation), "back")) == incarnation
-
-    record = feed.record("i-0050")
-    assert (record.suspect, record.session, record.why) == (False, "back", "")
-    assert feed.catalog.services.orphan_count == 69
-    feed.one(Sweep(), later_ms=600_000)
-    feed.one(Sweep(), later_ms=600_000)
-    while feed.catalog.services.orphan_count:
-        feed.one(Sweep(), later_ms=30_000)
-    assert feed.ids() == ["i-0050"]
-
-
-def test_permanent_takeover_of_an_orphan_is_a_new_incarnation() -> None:
-    feed, expires = expiring_service(100)
-    feed.apply(*expires)
-    before = feed.record("i-0050").instance.incarnation
-
-    assert feed.one(Register(instance("i-0050"))) > before
-
-    assert not feed.record("i-0050").suspect
-    assert feed.catalog.services.orphan_count == 69
-
-
-def test_orphan_updates_keep_the_eviction_order() -> None:
-    feed, expires = expiring_service(100)
-    feed.apply(*expires)
-
-    feed.one(SetHealth("orders", "i-0030", "critical", "gone"))
-    feed.one(Deregister("orders", "i-0031"))
-
-    assert feed.catalog.services.orphan_count == 69
-    check_invariants(feed.catalog)
-    assert feed.one(Sweep(), later_ms=2_000) == 2
-    assert [change.record.instance.id for change in feed.changes] == ["i-0030", "i-0032"]
-
-
-def test_orphan_keeps_its_own_reason() -> None:
-    feed, expires = expiring_service(10)
-    feed.apply(*expires[:5])
-    feed.one(SetHealth("orders", "i-0005", "critical", "disk full"))
-    feed.one(Suspect(expires[6].session, expires[6].attachment))
-
-    feed.apply(*expires[5:7])
-
-    assert feed.record("i-0005").why == "disk full"
-    assert feed.record("i-0006").why == "lease expired"
-
-
-def test_sweep_visits_services_in_name_order() -> None:
-    feed = Feed()
-    for service in ("orders", "carts"):
-        attachment = feed.attach("s-1")
-        feed.apply(*[Register(instance(f"i-{number}", service), "s-1") for number in range(10)])
-        feed.one(Expire("s-1", attachment))
-    restored = load(dump(feed.catalog))
-
-    feed.one(Sweep(), later_ms=60_000)
-
-    assert list(feed.last.changed) == ["carts", "orders"]
-    again = apply_entry(restored, restored.revision + 1, feed.log[-1])
-    assert list(again.changed) == ["carts", "orders"]
-
-
-def test_sweep_without_orphans_changes_nothing() -> None:
-    feed = Feed()
-
-    assert feed.one(Sweep()) == 0
-    assert not feed.changes
 
 
 # Entries and determinism
@@ -857,7 +720,7 @@ def test_snapshot_does_not_depend_on_the_hash_seed() -> None:
         "trace = hashlib.sha256()\n"
         "for index, batch in enumerate(batches(seed=11, count=400), 1):\n"
         "    trace.update(msgspec.msgpack.encode(apply_entry(catalog, index, batch)))\n"
-        "print(catalog.services.orphan_count, catalog.services.instance_count, trace.hexdigest())\n"
+        "print(len(catalog.services.silent), catalog.services.instance_count, trace.hexdigest())\n"
         "print(hashlib.sha256(b''.join(dump(catalog))).hexdigest())\n"
     )
 

@@ -156,7 +156,7 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
 
     @rule(
         sessions=st.lists(SESSIONS, min_size=1, max_size=3),
-        kind=st.sampled_from([Suspect, Expire, Expire]),
+        kind=st.sampled_from([Suspect, Suspect, Expire]),
         later_ms=WAITS,
     )
     def lose_sessions(self, sessions: list[str], kind: type[Suspect], later_ms: int) -> None:
@@ -168,10 +168,11 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
             ]
         )
 
-    @rule(later_ms=WAITS)
-    def sweep(self, later_ms: int) -> None:
-        self.stamp_ms += later_ms
-        self.apply([Sweep()])
+    @rule(earlier=st.lists(COMMANDS, max_size=3))
+    def sweep(self, earlier: list[Command]) -> None:
+        silent = [each for each in self.naive.entries if each["suspect"]]
+        evictions = tuple((each["service"], each["id"], each["revision"], "x") for each in silent)
+        self.apply(earlier, [Sweep(evictions)])
 
     @rule(back_ms=st.integers(1, 10_000))
     def stamp_an_entry_too_early(self, back_ms: int) -> None:
@@ -230,13 +231,6 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
         for session in self.catalog.sessions:
             held = [as_entry(record) for record in self.catalog.held(session)]
             assert held == self.naive._of(session.id)
-
-    @invariant()
-    def eviction_queues_match(self) -> None:
-        for name in ("orders", "carts"):
-            service = self.catalog.services.by_name.get(name)
-            orphans = [] if service is None else list(service.orphans)
-            assert orphans == [each for of, each in self.naive.queue if of == name]
 
     @invariant()
     def watch_gets_all_changes_or_a_reset(self) -> None:

@@ -1,14 +1,13 @@
-"""An expired token pauses the eviction of its provider, and a revocation does not."""
+"""An expired token only makes its provider silent, but a revocation removes it."""
 
 import pytest
 
-from tests.unit.server.registry.test_eviction_pause import PAUSE_S, Cluster, Provider, silence
+from tests.unit.server.registry.test_liveness import Cluster, Provider, silence
 from waypost._protocol.commands import (
     DropTrustRule,
     LogIn,
     PutTrustRule,
     Register,
-    ReportRefusal,
     RevokeIdentity,
 )
 from waypost._protocol.identities import Grants
@@ -33,21 +32,7 @@ def expired(count: int) -> tuple[Cluster, list[Provider]]:
     return cluster, silence(cluster.provide("orders", count, OWNER))
 
 
-@pytest.mark.parametrize("count", [1, 2, 3])
-def test_expired_providers_get_the_whole_pause_and_no_more(count: int) -> None:
-    cluster, _ = expired(count)
-    silence(cluster.provide("orders", 1, "other"))
-    cluster.provide("orders", 20, "other")
-
-    cluster.run(PAUSE_S + 8)
-    assert (cluster.registered("orders"), cluster.paused) == (20 + count, {count})
-    assert "tokens of providers have expired" in cluster.nodes["b"].pause.problems()[0].message
-
-    cluster.run(6)
-    assert cluster.registered("orders") == 20
-
-
-def test_pause_survives_a_restart_and_a_lost_node() -> None:
+def test_instances_survive_a_restart_and_a_lost_node() -> None:
     cluster, _ = expired(2)
     cluster.run(20)
 
@@ -56,37 +41,6 @@ def test_pause_survives_a_restart_and_a_lost_node() -> None:
     cluster.run(60)
 
     assert cluster.usable("orders") == 2
-
-
-@pytest.mark.parametrize(("refusals", "registered"), [(0, 0), (1, 0), (30, 1)])
-def test_identity_with_a_valid_token_needs_continued_refusals(
-    refusals: int, registered: int
-) -> None:
-    cluster, (provider,) = expired(1)
-    log_in(cluster, 600)
-    cluster.run(2)
-    assert provider.node != "c"
-
-    for step in range(30):
-        if step < refusals:
-            cluster.nodes["c"].pause.logins.refused(OWNER)
-        cluster.run(3)
-
-    assert cluster.registered("orders") == registered
-
-
-def test_refusals_cannot_flood_the_log() -> None:
-    cluster, _ = expired(1)
-    log_in(cluster, 600)
-    log_in(cluster, 600, "idle@prod")
-    cluster.run(2)
-    logins, reports = cluster.nodes["a"].pause.logins, list[ReportRefusal]()
-
-    for name in [OWNER, "idle@prod", "unknown"] * 10:
-        logins.refused(name)
-        reports += logins.take_reports()
-
-    assert reports == [ReportRefusal(OWNER)]
 
 
 @pytest.mark.parametrize("command", [RevokeIdentity(OWNER), DropTrustRule("prod")])

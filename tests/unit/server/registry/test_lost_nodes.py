@@ -3,9 +3,7 @@
 from collections.abc import Iterable
 
 from waypost._protocol.commands import Command, Expire
-from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
-from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.lost_nodes import LOOK_NS, MOVED_MIN, LostNodes, NodeSessions
 
 S = 1_000_000_000
@@ -24,7 +22,9 @@ class Leader:
             lambda name: len(self.sessions[name]),
             lambda name: self.last_contact.get(name, 0),
         )
-        self.lost_nodes = LostNodes("a", owners, self.proposed.append, EvictionPause(Catalog, int))
+        self.lost_nodes = LostNodes(
+            "a", owners, self.proposed.append, lambda name, attachment, _: Expire(name, attachment)
+        )
 
     def of(self, name: str) -> Iterable[Session]:
         return self.sessions.get(name, ())

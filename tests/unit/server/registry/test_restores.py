@@ -136,12 +136,13 @@ async def test_eureka_and_nacos_heartbeats_confirm_instances(server: LocalServer
     assert [each.suspect for each in records(server)] == [False, False]
 
 
-async def test_eviction_pause_does_not_keep_unconfirmed_instances(server: LocalServer) -> None:
+async def test_unconfirmed_instances_leave_beside_a_heard_one(server: LocalServer) -> None:
     await asyncio.gather(*(lease(server, number, ttl_ms=1_000) for number in range(1, 5)))
 
     await mark(server)
+    await lease(server, 5)
 
-    await wait_until(lambda: not records(server), "the leases expire")
+    await wait_until(lambda: len(records(server)) == 1, "the leases expire")
 
 
 async def test_node_accepts_no_write_before_the_mark(server: LocalServer) -> None:

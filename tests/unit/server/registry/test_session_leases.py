@@ -7,9 +7,7 @@ import pytest
 from waypost._protocol.commands import Attach, Command, Expire, Suspect
 from waypost._server.catalog.leases import attach
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
 from waypost._server.registry.node import Node
-from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost.model import Attachment
@@ -39,8 +37,11 @@ class LeaseHarness:
 
     def __init__(self) -> None:
         self.proposed: list[Command] = []
-        self.sessions = OwnedSessions("here", self.proposed.append, EvictionPause(Catalog, int))
+        self.sessions = OwnedSessions("here", self.proposed.append, self._report)
         self.connection = Connection()
+
+    def _report(self, session: str, attachment: Attachment, silent_ms: int) -> Suspect | None:
+        return None if self.proposed else Suspect(session, attachment, silent_ms)
 
     def attach(self, *, ttl_s: float = 9, grace_s: float = 2, attachment: int = 1) -> None:
         self.sessions.attached(
@@ -64,7 +65,7 @@ def test_active_session_never_expires() -> None:
     assert harness.proposed == []
 
 
-def test_silent_session_is_pinged_and_then_expires() -> None:
+def test_silent_session_is_pinged_and_then_reported() -> None:
     harness = LeaseHarness()
     harness.attach(ttl_s=9)
 
@@ -73,7 +74,8 @@ def test_silent_session_is_pinged_and_then_expires() -> None:
     assert harness.proposed == []
 
     harness.sessions.tick(9 * S)
-    assert harness.proposed == [Expire("s", 1, "lease expired: no heartbeat for 9.0 s")]
+    assert harness.proposed == [Suspect("s", 1, 9_000)]
+    assert harness.connection.notifications == ["expired"]
 
 
 def test_rounding_of_ping_times_does_not_delay_expiry() -> None:
@@ -122,16 +124,6 @@ def test_disconnect_without_grace_expires_immediately() -> None:
     assert harness.proposed == [Expire("s", 1, "connection lost")]
 
 
-def test_expiry_is_proposed_only_once() -> None:
-    harness = LeaseHarness()
-    harness.attach(ttl_s=1)
-
-    for second in range(2, 20):
-        harness.sessions.tick(second * S)
-
-    assert len(harness.proposed) == 1
-
-
 def test_disconnect_of_a_previous_connection_is_ignored() -> None:
     harness = LeaseHarness()
     harness.attach()
@@ -178,9 +170,8 @@ def test_disconnected_session_gets_a_whole_lease_after_an_outage() -> None:
     harness.attach(ttl_s=9, grace_s=2)
     harness.sessions.disconnected(harness.connection, "s", S)
     harness.proposed.clear()
-    session = Session("s", "here", Attachment(1), 9_000, 2_000, [], HELD_ROOM_MIN)
 
-    harness.sessions.renew_all({"s": session}.get, 100 * S)
+    harness.sessions.renew_all(100 * S)
     harness.sessions.tick(int(108.9 * S))
     assert harness.proposed == []
 
@@ -203,7 +194,7 @@ def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
         last_contact_ns=node.last_contact_ns,
         move_clients=node.move_clients,
     )
-    held = liveness.sessions.attached(
+    liveness.sessions.attached(
         "s", 1, ttl_ms=9_000, grace_ms=2_000, connection=connection, now_ns=0
     )
     liveness.tick(0)
@@ -216,20 +207,22 @@ def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
     liveness.tick(S)
 
     liveness.tick(left_s * S)
-    assert not held.is_expiring
+    assert not writes.offer.called
     liveness.tick((left_s + 1) * S)
-    assert held.is_expiring
+    assert writes.offer.called
 
 
-def test_uncommitted_expiry_is_proposed_again() -> None:
+def test_provider_has_time_to_return_after_a_firewall_opens() -> None:
     harness = LeaseHarness()
-    harness.attach(ttl_s=1)
-    harness.sessions.tick(S)
+    harness.attach()
+    harness.sessions.tick(9 * S)
+    (held,) = harness.sessions
+    harness.sessions.port_tested(held, "closed", 9 * S)
 
-    harness.sessions.check_again("s", S)
-    harness.sessions.tick(3 * S)
-
-    assert len(harness.proposed) == 2
+    for second, last in ((60, Suspect), (70, Suspect), (71, Expire)):
+        harness.sessions.port_tested(held, "open", second * S)
+        harness.sessions.tick(second * S)
+        assert type(harness.proposed[-1]) is last
 
 
 def test_renewals_keep_a_session_without_a_connection_alive() -> None:
@@ -243,7 +236,7 @@ def test_renewals_keep_a_session_without_a_connection_alive() -> None:
     assert harness.proposed == []
 
     harness.sessions.tick(5 * S)
-    assert [type(c) for c in harness.proposed] == [Expire]
+    assert [type(c) for c in harness.proposed] == [Suspect]
 
 
 def test_previous_connection_is_notified_of_a_move() -> None:
@@ -288,4 +281,4 @@ def test_repeated_attaches_use_bounded_memory() -> None:
     assert len(harness.sessions._heap) < 2_000
     harness.connection.last_contact_ns = 0
     harness.sessions.tick(86_400 * S)
-    assert [type(c) for c in harness.proposed] == [Expire]
+    assert [type(c) for c in harness.proposed] == [Suspect]

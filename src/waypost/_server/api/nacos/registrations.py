@@ -244,9 +244,11 @@ class Registrations:
         if not hosts:
             # Clients deregister a batch by sending an empty one. The hosts may belong to an earlier
             # connection, and only their address shows that it was this client's.
-            async for record in cooperatively(catalog.records(service)):
-                if has_silent_session(record) and record.instance.host == sender:
-                    held.append(record.instance)
+            held += [
+                record.instance
+                async for record in cooperatively(catalog.records(service))
+                if has_silent_session(record) and record.instance.host == sender
+            ]
         gone = [each for each in held if each.id not in retained and name_of(each) == name]
         commands += [Deregister(each.service, each.id) for each in gone]
         if commands:

@@ -262,7 +262,13 @@ async def test_superseded_client_cannot_change_its_successor(
 
 @pytest.mark.virtual_time
 async def test_instance_expires_without_heartbeats(server: LocalServer) -> None:
-    await register(server, leaseInfo={"durationInSecs": 1})
+    await register(
+        server,
+        hostName="127.0.0.1",
+        ipAddr="127.0.0.1",
+        port={"$": 1, "@enabled": "true"},
+        leaseInfo={"durationInSecs": 1},
+    )
 
     await wait_until(lambda: not server.node.catalog.service("orders"), "the lease has expired")
     assert (await applications(server))["application"] == []

@@ -74,7 +74,7 @@ async def test_oversized_request_closes_the_connection(nacos: NacosHarness):
 
 
 @pytest.mark.virtual_time
-async def test_silent_client_loses_its_instances_and_watches(nacos: NacosHarness):
+async def test_silent_client_turns_suspect_and_loses_its_watches(nacos: NacosHarness):
     unauthenticated, frozen = await nacos.connect(sets_up=False), await nacos.connect()
     await frozen.subscribe("web")
     await frozen.register("web", 1)
@@ -84,8 +84,8 @@ async def test_silent_client_loses_its_instances_and_watches(nacos: NacosHarness
 
     await unauthenticated.closed.wait()
     await wait_until(
-        lambda: not nacos.records("web") and not nacos.server.registry.status().watchers,
-        "the instance and the watch are removed",
+        lambda: nacos.records("web")[0].suspect and not nacos.server.registry.status().watchers,
+        "the instance is suspect, and the watch is removed",
     )
 
 

@@ -13,7 +13,7 @@ from tests.support.nacos_peer import ports
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import wait_until
 from tests.unit.server.api.nacos.harness import NacosHarness
-from waypost._protocol.commands import Expire
+from waypost._protocol.commands import Suspect
 from waypost._server.interop.nacos.names import read_name
 
 
@@ -83,16 +83,16 @@ async def test_registration_replaces_earlier_ones_of_its_connection(nacos: Nacos
     assert (await peer.find("web"), await peer.find("pay")) == ([5, 9], [8])
 
 
-async def test_empty_batch_withdraws_the_hosts_that_expired_earlier(nacos: NacosHarness):
-    node = nacos.server.node
+async def test_empty_batch_removes_the_silent_hosts_of_its_client(nacos: NacosHarness):
     await (await nacos.connect()).register("web", 1)
-    (session,) = node.catalog.sessions
-    await nacos.server.registry.write([Expire(session.id, session.attachment)])
-    assert len(node.expired_instances) == 1
+    await (await nacos.connect()).register("web", 2, ip="127.1.0.2")
+    sessions = nacos.server.node.catalog.sessions
+    await nacos.server.registry.write([Suspect(each.id, each.attachment) for each in sessions])
+    await (await nacos.connect()).register("web", 3)
 
     await (await nacos.connect()).request("BatchInstanceRequest", serviceName="web", instances=[])
 
-    assert not node.expired_instances
+    assert sorted(each.instance.port for each in nacos.records("web")) == [2, 3]
 
 
 async def test_closed_connection_removes_instances_in_one_push(nacos: NacosHarness):
@@ -105,7 +105,7 @@ async def test_closed_connection_removes_instances_in_one_push(nacos: NacosHarne
     assert ports(await consumer.pushed()) == []
 
 
-async def test_instances_stay_15_s_after_the_node_disconnects(nacos: NacosHarness):
+async def test_instances_are_trusted_15_s_after_the_node_disconnects(nacos: NacosHarness):
     peer, node = await nacos.connect(), nacos.server.node
     await peer.register("web", 1)
     before = nacos.records("web")
@@ -119,7 +119,7 @@ async def test_instances_stay_15_s_after_the_node_disconnects(nacos: NacosHarnes
     nacos.ahead_s += 2
     node.tick()
     await nacos.server.register("other", "after-the-expiry")
-    assert nacos.records("web") == []
+    assert [each.suspect for each in nacos.records("web")] == [True]
 
 
 @pytest.mark.virtual_time

@@ -1,5 +1,6 @@
 """Tests for the Nacos naming service over HTTP."""
 
+import asyncio
 import json
 
 import pytest
@@ -102,21 +103,21 @@ async def test_operator_values_outlive_a_restart_until_removed(nacos: NacosHarne
     assert (host["enabled"], host["weight"], host["metadata"]) == (False, 1, {"protocol": "dubbo"})
 
 
+@pytest.mark.virtual_time
 async def test_missed_beats_mark_unhealthy_and_then_remove(nacos: NacosHarness):
     async def health_after(seconds: int) -> list[bool]:
-        for _ in range(seconds):
-            nacos.ahead_s += 1
-            nacos.server.node.tick()
-        await nacos.server.register("other", "after-any-expiry")
+        await asyncio.sleep(seconds)
         listed = await nacos.http("GET /v3/admin/ns/instance/list", serviceName="web")
-        return [host["healthy"] for host in listed["data"]]
+        return [host["healthy"] for host in listed["data"] if host["ip"] == web["ip"]]
 
-    await nacos.http("POST /v1/ns/instance", **WEB)
+    web = WEB | {"ip": "web.invalid"}
+    await nacos.http("POST /v1/ns/instance", **web)
+    await nacos.server.register("web", "heard")
     assert [await health_after(each) for each in (10, 6)] == [[True], [False]]
-    await nacos.http("PUT /v1/ns/instance/beat", **WEB)
+    await nacos.http("PUT /v1/ns/instance/beat", **web)
     assert [await health_after(each) for each in (10, 15, 6)] == [[True], [False], []]
     timeouts = "preserved.heart.beat.timeout=3000,preserved.ip.delete.timeout=90000"
-    await nacos.http("POST /v1/ns/instance", **WEB, metadata=timeouts)
+    await nacos.http("POST /v1/ns/instance", **web, metadata=timeouts)
     assert [await health_after(each) for each in (4, 80, 7)] == [[False], [False], []]
 
 

@@ -341,8 +341,7 @@ async def test_frame_id_may_be_reused_concurrently(native: NativeHarness) -> Non
     assert [number(a.outcomes[0]) for a in responses] == [1, 2, 3]
     # The lease can expire only if the node has recorded the attachment from the right response.
     await native.advance(9)
-    assert native.find("orders", "o-1") is None
-    assert len(native.node.catalog.sessions) == 0
+    assert native.record("orders", "o-1").suspect
 
 
 async def test_drain_survives_registration_but_not_set_health(native: NativeHarness) -> None:

@@ -163,9 +163,7 @@ async def test_last_instance_is_resolved_while_suspect(
     await wait_until(lambda: native.record("orders", "o-1").suspect, "the instance is suspect")
 
     records = (await other.resolve("orders")).records
-    assert [(r.instance.id, r.suspect, r.why) for r in records] == [
-        ("o-1", True, "connection lost")
-    ]
+    assert [(r.instance.id, r.suspect) for r in records] == [("o-1", True)]
 
 
 async def test_broken_connection_without_grace_deregisters(native: NativeHarness) -> None:
@@ -298,7 +296,7 @@ async def test_disconnect_during_attach_leaves_no_session(
     assert len(native.node.catalog.sessions) == len(native.node.sessions) == 0
 
 
-async def test_silent_session_is_pinged_and_then_expires(native: NativeHarness) -> None:
+async def test_silent_session_is_pinged_and_then_suspect(native: NativeHarness) -> None:
     peer = await native.connect()
     await peer.attach("s", ttl_ms=9_000)
     await peer.register("orders", "o-1", "s")
@@ -308,10 +306,10 @@ async def test_silent_session_is_pinged_and_then_expires(native: NativeHarness) 
     await native.advance(3)
     await peer.receive(wire.PING, 0)
     await native.advance(2.9)
-    assert usable(native) == ["o-1"]
+    assert not native.record("orders", "o-1").suspect
     await native.advance(0.1)
 
-    assert native.find("orders", "o-1") is None
+    assert native.record("orders", "o-1").suspect
 
 
 async def test_unanswered_ping_is_not_repeated_at_once(native: NativeHarness) -> None:

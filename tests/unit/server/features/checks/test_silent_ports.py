@@ -4,6 +4,7 @@ import asyncio
 import socket
 import time
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
@@ -34,6 +35,7 @@ async def test_providers_stay_registered_until_their_ports_close(protocol: str) 
 
     async with running_server(clock=lambda: time.monotonic_ns() + ahead_ns) as server:
         node = server.node
+        tested = node.sessions.port_tested = Mock(wraps=node.sessions.port_tested)
 
         async def advance(seconds: int) -> None:
             nonlocal ahead_ns
@@ -49,12 +51,12 @@ async def test_providers_stay_registered_until_their_ports_close(protocol: str) 
             for listener in listeners:
                 await register_and_reset(server, protocol, listener.getsockname()[1])
             await wait_until(
-                lambda: [held.port for held in node.sessions] == ["open"] * 3,
+                lambda: tested.call_count >= 3,
                 "the ports have been tested",
             )
 
             await advance(20)
-            await wait_until(lambda: node.eviction_pause.instances_kept == 3, "eviction is paused")
+            await wait_until(lambda: len(node.catalog.services.silent) == 3, "all are silent")
             assert len((await server.request("/v1/health/service/orders?passing")).json()) == 3
 
             listeners[0].close()

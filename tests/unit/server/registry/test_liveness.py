@@ -1,4 +1,4 @@
-"""Eviction pauses while many providers are silent together, and only then."""
+"""The detectors and the sweeper of three nodes, with leases of 9 s."""
 
 from collections.abc import Callable
 from functools import partial
@@ -18,6 +18,7 @@ from waypost._protocol.commands import (
     Register,
     SetHealth,
     SetRouting,
+    Suspect,
     decode_part,
 )
 from waypost._protocol.declarations import DeclaredService
@@ -27,15 +28,14 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import Share
-from waypost._server.registry.sessions import eviction_pause
-from waypost._server.registry.sessions.eviction_pause import PAUSE_NS
 from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions, PortState
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.writes.cluster_time import ClusterClock
+from waypost.errors import Unavailable
 from waypost.model import Instance
 
 S = 1_000_000_000
-PAUSE_S = PAUSE_NS // S
+HOLD_S = 300
 
 
 class Provider:
@@ -44,14 +44,14 @@ class Provider:
     def __init__(self, cluster: "Cluster", session: str, node: str) -> None:
         self.cluster, self.session, self.node = cluster, session, node
         self.last_contact_ns = cluster.now_ns
-        self.is_silent = self.was_reset = False
+        self.is_silent = self.was_reset = self.is_closed = False
 
     def ping(self) -> None:
         if not self.is_silent:
             self.last_contact_ns = self.cluster.now_ns
 
     def session_moved(self) -> None:
-        pass
+        self.is_closed = True
 
     session_expired = session_moved
 
@@ -83,6 +83,7 @@ class Cluster:
             offer=offer,
             leads=name == "a",
             leader_nid=1,
+            cluster_ms=lambda now_ns: now_ns // 1_000_000,
             cluster_clock=ClusterClock(lambda: 0),
         )
 
@@ -92,6 +93,7 @@ class Cluster:
             self.writes[name],
             lambda: self.now_ns,
             is_cut_off=lambda: False,
+            hold_ms=HOLD_S * 1000,
             move_clients=lambda: None,
             last_contact_ns=lambda other: 0 if other in self.lost else self.now_ns,
         )
@@ -136,15 +138,16 @@ class Cluster:
                     node.tick(self.now_ns)
             proposed, self._proposed = self._proposed, []
             for commands, listener in proposed:
-                self.write(*commands)
-                listener.completed(0, 0, [])
+                listener.completed(0, 0, [self.write(*commands)])
 
     def test_ports(self, state: PortState) -> dict[str, PortState]:
         """Let the nodes test ports, and return the states that replace ``state`` for a session."""
         states: dict[str, PortState] = {}
 
         def test(sessions: OwnedSessions, held: OwnedSession) -> None:
-            self._tests.append(lambda: sessions.port_tested(held, states.get(held.id, state)))
+            self._tests.append(
+                lambda: sessions.port_tested(held, states.get(held.id, state), self.now_ns)
+            )
 
         for node in self.nodes.values():
             node.sessions.test_port = partial(test, node.sessions)
@@ -154,16 +157,6 @@ class Cluster:
         self.nodes[name] = self._liveness(name)
         self.nodes[name].reconcile(self.now_ns)
 
-    def renew(self, offsets_s: dict[Provider, int], interval_s: int, seconds: int) -> None:
-        """Run while each provider renews at its own offset, as the holder of an HTTP lease does."""
-        for _ in range(seconds):
-            for provider, offset_s in offsets_s.items():
-                sessions = self.nodes[provider.node].sessions
-                held = sessions.find(provider.session)
-                if held is not None and (self.now_ns // S - 1) % interval_s == offset_s:
-                    sessions.renewed(held, self.now_ns)
-            self.run(1)
-
     def usable(self, service: str) -> int:
         return len(serving(self.catalog.records(service), None))
 
@@ -171,82 +164,28 @@ class Cluster:
         return len(self.catalog.rows(service))
 
     @property
-    def paused(self) -> set[int]:
-        return {node.pause.instances_kept for node in self.nodes.values()}
+    def silent(self) -> int:
+        return len(self.catalog.services.silent)
 
 
-def silence(providers: list[Provider], is_silent: bool = True) -> list[Provider]:
+def silence(providers: list[Provider]) -> list[Provider]:
     for provider in providers:
-        provider.is_silent = is_silent
+        provider.is_silent = True
     return providers
-
-
-def test_pause_spans_services_and_nodes_and_is_bounded() -> None:
-    cluster, services = Cluster(), ("orders", "stock", "mail")
-    for service in services:
-        silence(cluster.provide(service, 1, owner=service))
-
-    cluster.run(PAUSE_S + 8)
-    assert [cluster.usable(service) for service in services] == [1, 1, 1]
-    assert cluster.paused == {3}
-    (problem,) = cluster.nodes["b"].pause.problems()
-    assert "paused for 3 instances for at most 1 more" in problem.message
-
-    cluster.run(6)
-    assert cluster.catalog.services.instance_count == 0
-    assert cluster.paused == {0}
-    assert cluster.nodes["b"].pause.problems() == []
-
-
-@pytest.mark.parametrize(("silent", "alive"), [(1, 0), (2, 1), (3, 7)])
-def test_few_silent_providers_are_evicted_on_time(silent: int, alive: int) -> None:
-    cluster = Cluster()
-    silence(cluster.provide("orders", silent + alive)[:silent])
-
-    cluster.run(9)
-
-    assert cluster.registered("orders") == alive
-
-
-def test_two_silent_providers_are_kept_only_if_they_are_one_whole_service() -> None:
-    cluster = Cluster()
-    silence(cluster.provide("orders", 1) + cluster.provide("billing", 1))
-    cluster.run(30)
-    silence(cluster.provide("search", 2))
-    cluster.run(30)
-
-    assert [cluster.usable(name) for name in ("orders", "billing", "search")] == [0, 0, 2]
-
-
-def test_responsive_services_do_not_prevent_a_pause() -> None:
-    cluster = Cluster()
-    cluster.provide("stock", 100)
-    silence(cluster.provide("orders", 3))
-
-    cluster.run(30)
-
-    assert cluster.usable("orders") == 3
 
 
 def test_dead_provider_is_evicted_after_the_others_return() -> None:
     cluster = Cluster()
-    providers = silence(cluster.provide("orders", 4))
+    silence(cluster.provide("orders", 3))
     cluster.run(30)
 
-    silence(providers[:2], False)
-    cluster.run(30)
-    assert (cluster.usable("orders"), cluster.registered("orders")) == (2, 4)
-
-    silence(providers[2:3], False)
-    cluster.run(7)
-    assert (cluster.usable("orders"), cluster.registered("orders")) == (3, 4)
-
-    cluster.run(14)
-    assert [record.why for record in cluster.catalog.records("orders")] == ["", "", ""]
-    assert cluster.paused == {0}
+    for session, registered in (("p1", 3), ("p2", 2)):
+        cluster.write(Attach(session, "a", 9_000, 2_000))
+        cluster.run(1)
+        assert cluster.registered("orders") == registered
 
 
-def test_explicit_departures_take_effect_during_a_pause() -> None:
+def test_explicit_departures_take_effect_during_a_silence() -> None:
     cluster = Cluster()
     *silent, killed = cluster.provide("orders", 7)
     silence(silent)
@@ -257,13 +196,11 @@ def test_explicit_departures_take_effect_during_a_pause() -> None:
     assert cluster.registered("orders") == 6
 
     cluster.write(SetHealth("orders", "p1", "draining"), Deregister("orders", "p2"))
-    silent[2].close()
     cluster.run(9)
-    assert set(cluster.catalog.service("orders") or ()) == {"p4", "p5", "p6"}
-    assert cluster.paused == {3}
+    assert set(cluster.catalog.service("orders") or ()) == {"p3", "p4", "p5", "p6"}
 
 
-def test_lock_session_expires_on_time_during_a_pause() -> None:
+def test_lock_session_expires_on_time_during_a_silence() -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", 3))
     lock_session = OpenLockSession("lock", "", "", 4_500, "release", 0)
@@ -271,32 +208,11 @@ def test_lock_session_expires_on_time_during_a_pause() -> None:
 
     cluster.run(11)
 
-    assert cluster.paused == {3}
+    assert cluster.silent == 3
     assert cluster.catalog.lock_sessions.find("lock") is None
 
 
-def test_one_identity_cannot_pause_eviction_for_another() -> None:
-    cluster = Cluster()
-    silence(cluster.provide("noise", 50, owner="mallory"))
-    silence(cluster.provide("orders", 1, owner="ann"))
-
-    cluster.run(9)
-
-    assert cluster.registered("orders") == 0
-
-
-def test_earlier_pause_does_not_cover_a_provider_that_hangs_later() -> None:
-    cluster = Cluster()
-    silence(cluster.provide("stock", 3))
-    cluster.run(30)
-    silence(cluster.provide("orders", 1))
-
-    cluster.run(9)
-
-    assert cluster.registered("orders") == 0
-
-
-def test_pause_keeps_its_bound_across_a_leader_change() -> None:
+def test_hold_time_continues_after_a_leader_change() -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", 3, on="c"))
     cluster.lost.add("c")
@@ -305,75 +221,68 @@ def test_pause_keeps_its_bound_across_a_leader_change() -> None:
 
     cluster.writes["a"].leads, cluster.writes["b"].leads = False, True
     cluster.nodes["b"].leads(cluster.now_ns)
-    cluster.run(PAUSE_S - 200)
+    cluster.run(HOLD_S - 200)
     assert cluster.usable("orders") == 3
 
     cluster.run(16)
     assert cluster.registered("orders") == 0
 
 
-def test_pause_and_its_bound_survive_a_restart_of_every_node() -> None:
+def test_hold_time_begins_again_when_the_leader_restarts() -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", 3))
-    for name in "abc":
+    for name in "cba":
         cluster.run(40)
         cluster.restart(name)
 
-    cluster.run(PAUSE_S - 120)
-    assert (cluster.registered("orders"), cluster.paused) == (3, {3})
+    cluster.run(HOLD_S - 1)
+    assert cluster.silent == 3
 
-    cluster.run(16)
-    assert (cluster.registered("orders"), cluster.paused) == (0, {0})
+    cluster.run(2)
+    assert cluster.registered("orders") == 0
 
 
-def rare_renewers(*offsets_s: int) -> tuple[Cluster, dict[Provider, int]]:
-    """Return a cluster at second 12, whose providers renew a lease of 9 s every 6 s."""
+def test_providers_of_a_lost_node_must_attach_again() -> None:
     cluster = Cluster()
-    providers = {silence(cluster.provide(f"s{n}", 1))[0]: at for n, at in enumerate(offsets_s)}
-    cluster.renew(providers, 6, 12)
-    return cluster, providers
-
-
-@pytest.mark.parametrize(
-    ("offsets_s", "kept"), [((0, 2, 4), [1, 1, 1]), ((0, 5, 5), [0, 1, 1]), ((0, 2), [0, 0])]
-)
-def test_staggered_renewers_count_as_silent_together(
-    offsets_s: tuple[int, ...], kept: list[int]
-) -> None:
-    cluster, _ = rare_renewers(*offsets_s)
-
-    cluster.run(13)
-
-    assert [cluster.registered(f"s{n}") for n in range(len(kept))] == kept
-    assert cluster.paused == {sum(kept)}
-
-
-def test_one_crashed_provider_among_rare_renewers_is_evicted_on_time() -> None:
-    cluster, providers = rare_renewers(0, 1, 2)
-    del providers[next(iter(providers))]
-
-    cluster.renew(providers, 6, 3)
-
-    assert [cluster.registered(f"s{n}") for n in range(3)] == [0, 1, 1]
-
-
-def test_sessions_are_trusted_again_when_their_lost_node_returns() -> None:
-    cluster = Cluster()
-    cluster.provide("orders", 3, on="c")
+    providers = cluster.provide("orders", 3, on="c")
     cluster.lost.add("c")
+
     cluster.run(30)
-    assert cluster.paused == {3}
 
-    cluster.lost.clear()
-    cluster.run(10)
+    assert cluster.silent == 3
+    assert all(each.is_closed for each in providers)
 
-    assert [record.suspect for record in cluster.catalog.records("orders")] == [False] * 3
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+def test_report_that_overtakes_the_handler_closes_the_connection(is_outdated: bool) -> None:
+    cluster, attach = Cluster(), Attach("s", "b", 9_000, 2_000)
+    provider = Provider(cluster, "s", "b")
+    attachment = cluster.write(attach, Register(Instance("orders", "o", "127.0.0.1", 1), "s"))
+    cluster.write(Suspect("s", attachment), *([attach] if is_outdated else []))
+    (session,) = cluster.catalog.sessions
+
+    cluster.nodes["b"].sessions.attached(
+        "s", session.attachment, ttl_ms=9_000, grace_ms=2_000, connection=provider, now_ns=S
+    )
+    cluster.run(4)
+
+    assert provider.is_closed != is_outdated
+
+
+def test_report_is_repeated_only_after_it_has_failed() -> None:
+    cluster = Cluster()
+    silence(cluster.provide("orders", 1, on="b"))
+    offer = cluster.writes["b"].offer = Mock()
+    cluster.run(30)
+    assert offer.call_count == 1
+
+    offer.call_args.args[1].failed(0, Unavailable("There is no leader."))
+    cluster.run(30)
+    assert offer.call_count == 2
 
 
 @pytest.mark.parametrize(("port", "kept"), [("open", 3), ("unknown", 3), ("closed", 0)])
-def test_connections_lost_together_pause_eviction_unless_the_ports_are_closed(
-    port: PortState, kept: int
-) -> None:
+def test_lost_connections_are_kept_unless_the_ports_are_closed(port: PortState, kept: int) -> None:
     cluster = Cluster()
     cluster.test_ports(port)
     for provider in cluster.provide("orders", 3):
@@ -383,20 +292,7 @@ def test_connections_lost_together_pause_eviction_unless_the_ports_are_closed(
     assert cluster.usable("orders") == kept
 
     cluster.run(60)
-    assert (cluster.usable("orders"), cluster.paused) == (kept, {kept})
-
-
-def test_connections_lost_together_get_their_lease_while_their_ports_are_untested() -> None:
-    cluster = Cluster()
-    cluster.test_ports("unknown")
-    for provider in cluster.provide("orders", 100)[:3]:  # too few for a pause
-        provider.close()
-
-    cluster.run(8.5)
-    assert cluster.registered("orders") == 100
-
-    cluster.run(2)
-    assert cluster.registered("orders") == 97
+    assert cluster.usable("orders") == kept
 
 
 @pytest.mark.parametrize("port", ["open", "closed"])
@@ -412,17 +308,17 @@ def test_connections_that_a_firewall_resets_one_by_one_are_kept(port: PortState)
     assert cluster.usable("orders") == 3
 
 
-@pytest.mark.parametrize(("port", "seconds"), [("closed", 2), ("unknown", 2), ("open", 9)])
+@pytest.mark.parametrize(("port", "seconds"), [("closed", 2), ("unknown", 18), ("open", 18)])
 def test_single_lost_connection_is_evicted_on_time(port: PortState, seconds: int) -> None:
     cluster = Cluster()
     cluster.test_ports(port)
-    cluster.provide("orders", 1)[0].close()
+    cluster.provide("orders", 2)[0].close()
 
     cluster.run(seconds - 0.5)
-    assert cluster.registered("orders") == 1
+    assert (cluster.usable("orders"), cluster.registered("orders")) == (1, 2)
 
-    cluster.run(0.5)
-    assert cluster.registered("orders") == 0
+    cluster.run(1)
+    assert cluster.registered("orders") == 1
 
 
 def test_port_that_closes_just_after_its_connection_ends_the_grace_period_on_time() -> None:
@@ -438,7 +334,7 @@ def test_port_that_closes_just_after_its_connection_ends_the_grace_period_on_tim
 
 
 @pytest.mark.parametrize("is_disconnected", [False, True])
-def test_provider_that_dies_during_a_pause_is_evicted(is_disconnected: bool) -> None:
+def test_provider_that_dies_during_a_silence_is_evicted(is_disconnected: bool) -> None:
     cluster = Cluster()
     ports = cluster.test_ports("open")
     for provider in silence(cluster.provide("orders", 3)):
@@ -447,7 +343,7 @@ def test_provider_that_dies_during_a_pause_is_evicted(is_disconnected: bool) -> 
     cluster.run(30)
 
     ports["p1"] = "closed"
-    cluster.run(4)
+    cluster.run(6)
 
     assert set(cluster.catalog.service("orders") or ()) == {"p2", "p3"}
 
@@ -485,9 +381,8 @@ def test_last_instance_of_a_larger_share_is_kept_for_a_limited_time(rule: Routin
     cluster, providers = with_versions(rule, old=1, new=1)
     silence(providers[:1])
 
-    cluster.run(PAUSE_S)
+    cluster.run(HOLD_S - 1)
     assert [each.suspect for each in cluster.catalog.records("orders")] == [True, False]
-    assert "last instances of a version" in cluster.nodes["a"].pause.problems()[0].message
     cluster.run(15)
     assert cluster.registered("orders") == 1
 
@@ -498,7 +393,7 @@ def test_replaceable_instance_is_evicted_on_time(silent: int, rule: RoutingRule)
     cluster, providers = with_versions(rule, old=2, new=1, unlisted=1)
     silence([providers[silent]])
 
-    cluster.run(10)
+    cluster.run(19)
 
     assert cluster.registered("orders") == 3
 
@@ -511,14 +406,14 @@ def test_last_instance_is_evicted_once_it_has_a_replacement() -> None:
     cluster.provide("orders", 1, version="old")
     cluster.run(3)
 
-    assert (cluster.registered("orders"), cluster.paused) == (2, {0})
+    assert (cluster.registered("orders"), cluster.silent) == (2, 0)
 
 
 def test_accepted_versions_replace_each_other() -> None:
     cluster, providers = with_versions(rejecting_rule("new"), old=1, older=1, new=1)
     silence(providers[:1])
 
-    cluster.run(10)
+    cluster.run(19)
 
     assert cluster.registered("orders") == 2
 
@@ -532,7 +427,7 @@ def test_silent_share_counts_per_version(rule: RoutingRule) -> None:
 
     cluster.run(30)
 
-    assert cluster.paused == {3}
+    assert cluster.silent == 3
 
 
 @pytest.mark.parametrize(("port", "registered"), [("open", 2), ("unknown", 2), ("closed", 1)])
@@ -548,29 +443,12 @@ def test_last_instance_outlives_its_connection_unless_its_port_is_closed(
     assert cluster.registered("orders") == registered
 
 
-def test_service_is_scanned_once_per_tick_while_connections_break(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cluster, _ = with_versions(RoutingRule({"old": 95, "new": 5}))
-    cluster.test_ports("unknown")
-    providers = cluster.provide("orders", 60, on="a", version="old")
-    scan = Mock(wraps=eviction_pause.silent_versions)
-    monkeypatch.setattr(eviction_pause, "silent_versions", scan)
-    for provider in providers:  # Reports and decisions now alternate.
-        cluster.now_ns += S // 30
-        provider.close()
-
-    cluster.run(0.5)
-
-    assert scan.call_count == 1
-
-
-def test_instances_in_lanes_neither_cause_a_pause_nor_count_as_expired_leases() -> None:
+def test_instances_in_lanes_are_neither_kept_nor_counted() -> None:
     cluster = Cluster()
     cluster.catalog.declarations.services["web"] = DeclaredService(lanes=True)
-    silence([*cluster.provide("web~fix", 4), *cluster.provide("web", 1)])
+    silence([*cluster.provide("web~fix", 4), cluster.provide("web", 3)[0]])
 
-    cluster.run(12)
+    cluster.run(19)
 
-    assert (cluster.paused, cluster.registered("web~fix"), cluster.registered("web")) == ({0}, 0, 0)
+    assert (cluster.registered("web~fix"), cluster.registered("web")) == (0, 2)
     assert sum(node.expired for node in cluster.nodes.values()) == 1
