@@ -41,15 +41,17 @@ async def register_with_each_api(server: LocalServer, host: str, **options: Any)
     )
 
 
-@pytest.mark.parametrize(("headers", "kept"), [({}, 0), ({"via": "1.1 proxy"}, 3)])
-async def test_closed_port_ends_a_lease_unless_a_proxy_sent_it(
-    server: LocalServer, headers: dict[str, str], kept: int
+@pytest.mark.parametrize(("headers", "origin"), [({}, "127.0.0.1"), ({"via": "1.1 proxy"}, "")])
+async def test_closed_port_ends_a_lease(
+    server: LocalServer, headers: dict[str, str], origin: str
 ) -> None:
     await register_with_each_api(server, "127.0.0.1", headers=headers)
+    # A node on loopback tests every address, but other nodes test only the origin.
+    assert [held.origin for held in server.node.sessions] == [origin] * 3
 
     await asyncio.sleep(3)
 
-    assert len(server.node.catalog.rows("orders")) == kept
+    assert not server.node.catalog.service("orders")
 
 
 async def test_renewal_that_follows_an_eviction_fails(server: LocalServer) -> None:
@@ -66,7 +68,8 @@ async def test_renewal_that_follows_an_eviction_fails(server: LocalServer) -> No
 
 async def test_every_api_returns_the_instances_that_are_kept(server: LocalServer) -> None:
     node = server.node
-    await register_with_each_api(server, "127.1.0.1", headers={"via": "1.1 proxy"})
+    node.sessions.test_port = None
+    await register_with_each_api(server, "127.1.0.1")
 
     await asyncio.sleep(10)
 

@@ -221,7 +221,7 @@ def test_hold_time_continues_after_a_leader_change() -> None:
 
     cluster.writes["a"].leads, cluster.writes["b"].leads = False, True
     cluster.nodes["b"].leads(cluster.now_ns)
-    cluster.run(HOLD_S - 200)
+    cluster.run(HOLD_S - 201)
     assert cluster.usable("orders") == 3
 
     cluster.run(16)
