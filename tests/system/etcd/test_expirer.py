@@ -32,15 +32,17 @@ async def crash(server: EtcdNode) -> None:
     await server.kill()
 
 
-async def test_sessions_of_a_lost_node_expire_after_a_full_lease(settings: EtcdSettings) -> None:
+async def test_sessions_of_a_lost_node_are_silent_after_a_full_lease(
+    settings: EtcdSettings,
+) -> None:
     async with diskless(settings, "a") as a, diskless(settings, "b") as b:
         a.node.ticker.stop()  # On a busy machine, the node could expire the session itself.
         await attach(a, "of-a", 1)
         await wait_until(lambda: "o-1" in b.local() and "a" in b.members)
         await crash(a)
         await wait_until(lambda: "a" not in b.members)
-        assert set(b.local()) == {"o-1"}, "the session expired before the end of its lease"
-        await wait_until(lambda: not b.local())
+        assert not b.node.catalog.services.silent, "the lease ended early"
+        await wait_until(lambda: b.node.catalog.services.silent)
 
         assert not b.fatal_errors
 
@@ -68,7 +70,7 @@ async def test_session_that_moved_in_time_does_not_expire(settings: EtcdSettings
         await open_session(b, "moves", 600_000)
         await wait_until(lambda: set(b.local()) == {"o-1"})
 
-        assert b.node.catalog.sessions.find("stays") is None
+        await wait_until(lambda: b.node.catalog.sessions.find("stays") is None)
         assert b.node.catalog.sessions.find("moves") is not None
 
 

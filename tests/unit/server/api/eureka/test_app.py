@@ -728,10 +728,10 @@ async def test_registration_is_canceled_if_its_client_leaves_before_its_turn(
 ) -> None:
     store, stored, may_store = EurekaApi._store_unless_older, list[Instance](), asyncio.Event()
 
-    async def slow_store(api: EurekaApi, instance: Instance, info: Any) -> None:
+    async def slow_store(api: EurekaApi, instance: Instance, *more: Any) -> None:
         stored.append(instance)
         await may_store.wait()
-        await store(api, instance, info)
+        await store(api, instance, *more)
 
     monkeypatch.setattr(EurekaApi, "_store_unless_older", slow_store)
     first = asyncio.create_task(register(server))
