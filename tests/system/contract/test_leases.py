@@ -285,7 +285,7 @@ async def test_live_provider_survives_the_loss_of_its_node(faulty: Cluster, serv
 
 
 @on(REPLICATED)
-async def test_instance_lost_with_its_node_is_suspect_after_one_lease(
+async def test_instance_lost_with_its_node_is_evicted_after_its_lease(
     faulty: Cluster, service: str
 ) -> None:
     lost = faulty.leader_or_any()
@@ -293,11 +293,13 @@ async def test_instance_lost_with_its_node_is_suspect_after_one_lease(
         async with faulty.peer(lost) as peer:
             await peer.attach(f"s-{service}", ttl_ms=TTL_MS, grace_ms=GRACE_MS)
             await peer.register(service, "o1", f"s-{service}")
-            await recorder.next_of("up")
+            await consumer.register(service, port=80, id="heard", ttl=0)
+            await recorder.next_of("up", "heard")
             began = time.monotonic()
             await faulty.kill(lost)
+        gone = await recorder.next_of("down", "o1")
 
-        assert (await recorder.next_of("changed")).record.suspect
+        assert "lease expired" in gone.record.why
         assert time.monotonic() - began >= TTL_MS / 1000 - 0.05
 
 
