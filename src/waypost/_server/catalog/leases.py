@@ -74,7 +74,7 @@ def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     records = [record for record in catalog.held(session) if not has_silent_session(record)]
     for record in records:
         set_silence(catalog, record, silence)
-    catalog.applied.silenced.append(session)
+    catalog.applied.silenced.append(command)
     return len(records)
 
 

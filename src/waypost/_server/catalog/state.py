@@ -5,7 +5,7 @@ from itertools import filterfalse
 
 import msgspec
 
-from waypost._protocol.commands import ActFor, Command, Outcome
+from waypost._protocol.commands import ActFor, Command, Outcome, Suspect
 from waypost._protocol.declarations import Entry, EntryChange
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, may_register
@@ -81,8 +81,8 @@ class Applied(msgspec.Struct):
     """
     reattached: list[SessionId] = []
     """The ids of the client sessions that this entry opened, reattached or ended."""
-    silenced: list[Session] = []
-    """The sessions that this entry reported as silent."""
+    silenced: list[Suspect] = []
+    """The reports of silent sessions, except those that were out of date."""
     crashed: list[Record] = []
     """The last records of the instances that have crashed (see ``catalog.crashes``)."""
     removed_by_nomad: list[tuple[InstanceKey, str]] = []

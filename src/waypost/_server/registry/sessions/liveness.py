@@ -129,8 +129,10 @@ class Liveness:
     def applied(self, applied: Applied) -> None:
         """Update the tracked sessions after a log entry has been applied."""
         self.sessions.changed(applied.reattached)
-        for session in applied.silenced:
-            self.sessions.silenced(session, self._clock())
+        for report in applied.silenced:
+            session = self._writes.catalog.sessions.find(report.session)
+            if session is not None and session.attachment == report.attachment:
+                self.sessions.silenced(session, self._clock())
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
