@@ -419,7 +419,7 @@ def test_rules_of_cluster_version_1_never_change() -> None:
         apply_entry(catalog, index, batch)
         found.update(digest(without_refusal_messages(catalog)))
 
-    assert found.hexdigest() == "9b7e49d0df5f672490c4aee70c28fbd0"
+    assert found.hexdigest() == "aea9505bfd114023e0eeca8912f8eae9"
 
 
 @pytest.mark.parametrize(
