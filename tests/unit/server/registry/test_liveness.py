@@ -28,8 +28,9 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import Share
-from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions, PortState
+from waypost._server.registry.sessions.leases import OwnedSession, OwnedSessions
 from waypost._server.registry.sessions.liveness import Liveness
+from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost.errors import Unavailable
 from waypost.model import Instance
@@ -146,7 +147,7 @@ class Cluster:
 
         def test(sessions: OwnedSessions, held: OwnedSession) -> None:
             self._tests.append(
-                lambda: sessions.port_tested(held, states.get(held.id, state), self.now_ns)
+                lambda: sessions.port_tested(held, "remote", states.get(held.id, state), self.now_ns)
             )
 
         for node in self.nodes.values():

@@ -217,12 +217,25 @@ def test_provider_has_time_to_return_after_a_firewall_opens() -> None:
     harness.attach()
     harness.sessions.tick(9 * S)
     (held,) = harness.sessions
-    harness.sessions.port_tested(held, "closed", 9 * S)
+    harness.sessions.port_tested(held, "remote", "closed", 9 * S)
 
     for second, last in ((60, Suspect), (70, Suspect), (71, Expire)):
-        harness.sessions.port_tested(held, "open", second * S)
+        harness.sessions.port_tested(held, "remote", "open", second * S)
         harness.sessions.tick(second * S)
         assert type(harness.proposed[-1]) is last
+
+
+@pytest.mark.parametrize(("host", "last"), [("127.0.0.1", Expire), ("remote", Suspect)])
+def test_refusal_after_a_reset_counts_only_on_loopback(host: str, last: type) -> None:
+    harness = LeaseHarness()
+    harness.attach()
+    harness.sessions.test_port = lambda held: harness.sessions.port_tested(held, host, "closed", 0)
+    harness.connection.was_reset = True
+
+    harness.sessions.disconnected(harness.connection, "s", 0)
+
+    harness.sessions.tick(2 * S)
+    assert type(harness.proposed[-1]) is last
 
 
 def test_renewals_keep_a_session_without_a_connection_alive() -> None:

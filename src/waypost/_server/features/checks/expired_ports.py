@@ -1,8 +1,7 @@
 """Evict an instance whose port refuses while its TTL check or its agent's session is expired.
 
-The leader runs the tests, and judges them as ``registry.sessions.leases`` does. A firewall that
-rejects an agent also rejects these tests, so a refusal from the start does not count behind a
-silent agent. If that port opens and the agent does not return, another program has the address.
+The leader runs the tests, and ``registry.sessions.port_evidence`` judges them. A firewall may have
+caused the silence if an agent is silent.
 """
 
 import asyncio
@@ -13,12 +12,11 @@ from typing import Final
 
 from waypost._protocol.commands import Sweep
 from waypost._protocol.health_checks import is_agent_session
-from waypost._protocol.ip import is_loopback
 from waypost._server.catalog.leases import has_silent_session
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.silent_ports import PORTS_PER_S
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.sessions.leases import RETURN_NS
+from waypost._server.registry.sessions.port_evidence import PortEvidence
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.tenants import in_turns
 from waypost.errors import WaypostError
@@ -36,9 +34,8 @@ class _Port:
     silence: Silence
     owner: str
     origin: str
-    may_be_filtered: bool
+    evidence: PortEvidence
     tested_ns: int = 0
-    refused_ns: int | None = None
 
 
 class ExpiredPorts:
@@ -81,7 +78,7 @@ class ExpiredPorts:
         # An agent chooses the address in its session, so that address allows no connection.
         origin = next((s.check.registered_from for s in ttls if not is_agent_session(s)), "")
         owner = catalog.owners.owner_of(key)
-        return _Port(key, silence, owner, origin, any(map(is_agent_session, expired)))
+        return _Port(key, silence, owner, origin, PortEvidence(any(map(is_agent_session, expired))))
 
     async def _test(self, port: _Port) -> None:
         if self._port_of(port.key) is not port:
@@ -91,13 +88,6 @@ class ExpiredPorts:
         if number == NO_PORT or has_silent_session(record):
             return
         state = await self._reachability.port_state(host, number, port.origin, port.owner)
-        if state == "closed" and port.may_be_filtered and not is_loopback(host):
-            port.refused_ns = self._node.clock()
-            return
-        if port.refused_ns is None:
-            port.may_be_filtered, is_dead = False, state == "closed"
-        else:
-            is_dead = state == "open" and self._node.clock() - port.refused_ns > RETURN_NS
-        if is_dead:
+        if port.evidence.shows_death(host, state, self._node.clock()):
             with suppress(WaypostError):  # The next round tries again.
                 await self._registry.write([Sweep(((*port.key, record.revision, ""),))])

@@ -74,4 +74,4 @@ class SilentPorts:
         state = await self._reachability.port_state(
             instance.host, instance.port, held.origin, self._owner_of(held)
         )
-        self._node.sessions.port_tested(held, state, self._node.clock())
+        self._node.sessions.port_tested(held, instance.host, state, self._node.clock())

@@ -5,9 +5,8 @@ therefore bypass the log and only update a timestamp. A heap orders the sessions
 session that was active in the meantime is rescheduled when it reaches the top.
 
 A session is silent when its connection breaks or its lease ends, and only a new attachment ends
-that. The node tests a silent provider's port, and a refusal means that the provider is dead. A
-firewall that rejects packets imitates a closed port, but a process that dies closes its connection.
-If the client did not close it, and the port has refused from the start, the provider stays silent.
+that. The node tests a silent provider's port (see ``port_evidence``). A firewall may have caused
+the silence if the session had a connection that its client did not close.
 
 The log determines which node owns a session. After the log or an API changes a session, the next
 tick reconciles it with the catalog. A session has exactly one owner, and a connection is notified
@@ -20,13 +19,12 @@ of the stall, because the node could not receive renewals (Lifeguard, Dadgar et 
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Literal, Protocol
-
-import msgspec
+from typing import Final, Protocol
 
 from waypost._protocol.commands import Command, Expire, Suspect
 from waypost._protocol.wire import PINGS_PER_LEASE
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
+from waypost._server.registry.sessions.port_evidence import PortEvidence, PortState
 from waypost.model import Attachment, Record, SessionId
 
 API_RESPONSE_NS: Final = 1_000_000_000
@@ -40,11 +38,6 @@ _RETEST_NS_MIN, _RETEST_NS_MAX = 1_000_000_000, 5_000_000_000
 
 A dying process may close its port just after its connection, and a long silence must be cheap.
 """
-RETURN_NS: Final = 10_000_000_000
-"""The time in which a provider returns after a firewall opens. It exceeds the clients' backoff.
-
-If a port that has refused stays open for longer without its provider, another program has it.
-"""
 _STALE_MAX: Final = 1_024
 """The number of extra stale entries that are allowed before the heap is rebuilt.
 
@@ -52,8 +45,6 @@ This allowance prevents frequent rebuilds of a small heap.
 """
 
 
-PortState = Literal["open", "closed", "unknown"]
-"""Whether a provider's port accepts connections, refuses them, or could not be reached."""
 Report = Callable[[SessionId, Attachment, int], Suspect | Expire | None]
 """``catalog.leases.report_of_silence`` for the current catalog."""
 Find = Callable[[SessionId], Session | None]
@@ -94,18 +85,12 @@ class SessionConnection(Protocol):
         ...
 
 
-class _Silent(msgspec.Struct):
+class _Silent(PortEvidence):
     """The state of a session that is silent."""
 
-    may_be_filtered: bool
-    """Whether a refusal may come from a firewall."""
     grace_until_ns: int = 0
     """The time before which the session does not end."""
     on_death: Callable[[], None] | None = None
-    has_refused: bool = False
-    opened_ns: int | None = None
-    """The time since which a port that has refused has been open."""
-    is_dead: bool = False
 
 
 class OwnedSession:
@@ -288,7 +273,9 @@ class OwnedSessions:
         held.connection, held.last_contact_ns = None, now_ns
         until_ns = now_ns + min(held.grace_ns, held.ttl_ns)
         is_dead = self.test_port is None or held.grace_ns == 0
-        held.silent = _Silent(connection.was_reset, until_ns, on_death, is_dead=is_dead)
+        held.silent = _Silent(
+            connection.was_reset, is_dead=is_dead, grace_until_ns=until_ns, on_death=on_death
+        )
         self._check(held, now_ns)
 
     def silenced(self, session: Session, now_ns: int) -> None:
@@ -298,19 +285,12 @@ class OwnedSessions:
             self._reconcile(session.id, session, now_ns)
             _fall_silent(self._held[session.id])
 
-    def port_tested(self, held: OwnedSession, state: PortState, now_ns: int) -> None:
+    def port_tested(self, held: OwnedSession, host: str, state: PortState, now_ns: int) -> None:
         """Record the state of a provider's port, and end the session if the provider has died."""
         silent = held.silent
         if self._held.get(held.id) is not held or silent is None or silent.is_dead:
             return
-        if state == "closed" and silent.may_be_filtered:
-            silent.has_refused, silent.opened_ns = True, None
-        elif not silent.has_refused:
-            silent.may_be_filtered, silent.is_dead = False, state == "closed"
-        elif state == "open":
-            silent.opened_ns = silent.opened_ns or now_ns
-            silent.is_dead = now_ns - silent.opened_ns > RETURN_NS
-        if silent.is_dead:
+        if silent.shows_death(host, state, now_ns):
             self._push(held, max(now_ns, silent.grace_until_ns))
             if silent.on_death is not None:
                 silent.on_death()

@@ -24,7 +24,7 @@ from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.sessions.leases import RETURN_NS, PortState
+from waypost._server.registry.sessions.port_evidence import RETURN_NS, PortState
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance, is_pickable
 
