@@ -622,7 +622,7 @@ class BlockingRegistration:
         """Deregister the instance on a best-effort basis.
 
         If the registry does not respond within a second, this logs a warning instead of raising,
-        and the instance is removed when its lease expires. In a forked child, this method has no
+        and the instance is left to the registry to evict. In a forked child, this method has no
         effect.
         """
         if os.getpid() == self._pid:

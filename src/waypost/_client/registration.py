@@ -228,7 +228,7 @@ class Registration:
         """Deregister the instance on a best-effort basis.
 
         If the registry does not respond within a second, this logs a warning instead of raising,
-        and the instance is removed when its lease expires.
+        and the instance is left to the registry to evict.
         """
         self._session.leave(self._desired)
         if self._desired.has_ended:
@@ -237,7 +237,7 @@ class Registration:
             await self._session.settle(self._desired, GOODBYE_S)
         except Unavailable as error:
             log.warning(
-                "Could not deregister %s, so it will be removed when its lease expires. %s",
+                "Could not deregister %s, so it stays until the registry evicts it. %s",
                 self._desired.instance.id,
                 error,
             )

@@ -46,7 +46,7 @@ log = logging.getLogger("waypost.client")
 GOODBYE_S: Final = 1.0
 """How long to wait for the registry to acknowledge a deregistration on exit.
 
-A short wait is enough, because the registry removes the instance anyway when its lease expires.
+A short wait is enough, because the registry evicts an instance whose port is closed.
 """
 VERIFY_AFTER_S: Final = (0.2, 2.0)
 """The delays before each attempt to verify that the registry can connect to a new instance.

@@ -152,7 +152,7 @@ AT_SITE = "\0"
 TTL_MS_DEFAULT = 10_000
 """The default TTL of an instance's lease.
 
-The TTL is long enough to tolerate brief stalls, and short enough that a hung provider is removed
+The TTL is long enough to tolerate brief stalls, and short enough that a hung provider is suspect
 within seconds.
 """
 GRACE_MS_DEFAULT = 2_000
