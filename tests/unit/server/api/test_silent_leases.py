@@ -54,6 +54,13 @@ async def test_closed_port_ends_a_lease(
     assert not server.node.catalog.service("orders")
 
 
+async def test_new_address_is_tested_with_the_rights_of_its_sender(server: LocalServer) -> None:
+    for host in ("127.0.0.2", "127.0.0.3"):
+        await server.registry.register(Instance("web", "i", host, 80), ttl_ms=1_000, sender=host)
+
+    assert [held.origin for held in server.node.sessions] == ["127.0.0.3"]
+
+
 async def test_renewal_that_follows_an_eviction_fails(server: LocalServer) -> None:
     await server.registry.register(Instance("web", "i", "web.invalid", 80), ttl_ms=1_000)
     await wait_until(lambda: server.node.catalog.services.silent, "the instance is silent")

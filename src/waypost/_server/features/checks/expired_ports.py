@@ -75,8 +75,8 @@ class ExpiredPorts:
         ttls = [each for each in states if each.check.kind == "ttl"]
         if not (expired := [each for each in ttls if each.is_silent]):
             return None
-        # An agent chooses the address in its session, so that address allows no connection.
-        origin = next((s.check.registered_from for s in ttls if not is_agent_session(s)), "")
+        # A machine's check may come from another identity, so its origin allows no connection.
+        origin = next((s.check.registered_from for s in ttls if s.service), "")
         owner = catalog.owners.owner_of(key)
         return _Port(key, silence, owner, origin, PortEvidence(any(map(is_agent_session, expired))))
 

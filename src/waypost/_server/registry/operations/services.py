@@ -211,14 +211,14 @@ class NodeRegistry:
         grace_ms = min(suspect_ms, ttl_ms) or ttl_ms
         origin = origin_of(sender, principal)
         if held is not None and held.ttl_ns == ttl_ms * 10**6 and held.grace_ns == grace_ms * 10**6:
+            held.origin = origin if has_new_address else held.origin
             node.sessions.renewed(held, node.clock(), origin)
         elif session:
             assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
             # The permission to register with a session includes the permission to attach it.
             commands.insert(0, Attach(session, node.name, ttl_ms, grace_ms))
         done = await self._writer.submit(principal, commands)
-        # If there are two commands, the first is an Attach. That command creates the session even
-        # if the registration is rejected, so always track the session's lease.
+        # An Attach creates the session even if the registration is rejected, so track its lease.
         if len(commands) == 2:
             attachment = Attachment(unwrap(done.outcomes[0]))
             node.own_session(session, attachment, ttl_ms, grace_ms, None, origin)
