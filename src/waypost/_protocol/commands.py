@@ -24,6 +24,7 @@ from waypost._protocol.declarations import (
     EntryKey,
     EntryKind,
 )
+from waypost._protocol.generated_ids import is_generated
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
 from waypost._protocol.routing import RoutingRule
@@ -798,7 +799,9 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
 
-_WITH_PARTS: Final = frozenset((RegisterChecked, Apply, PutCheck))
+_WITH_PARTS: Final = frozenset((RegisterChecked, Apply, PutCheck, Override))
+_SEARCH_COST: Final = 256
+"""The cost of overriding a default id, which searches its service for secondary ids."""
 _batch_decoder = msgspec.msgpack.Decoder(LogBatch)
 _part_decoder = msgspec.msgpack.Decoder(list[Command])
 _encoder = msgspec.msgpack.Encoder()
@@ -836,6 +839,8 @@ def cost_of(command: Command) -> int:
     """Return how much a command counts toward ``COMMANDS_PER_WRITE_MAX``."""
     if type(command) not in _WITH_PARTS:
         return 1
+    if type(command) is Override:
+        return _SEARCH_COST if is_generated(command.id) else 1
     if type(command) is RegisterChecked:
         return 1 + len(command.checks)
     return 1 + (command.count if type(command) is Apply else 1)

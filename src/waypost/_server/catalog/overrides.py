@@ -43,15 +43,18 @@ GONE_MAX: Final = 4_096
 """The maximum number of overrides without an instance in an open registry, which has no quotas."""
 _EXPIRED_PER_ENTRY: Final = 2_048
 """The maximum number of overrides that one log entry frees, which takes a few milliseconds."""
+COPIES_MAX: Final = 128
+"""The number of secondary ids that an override reaches. It allows a process for each core."""
 
 
 def override(catalog: Catalog, command: Override) -> Outcome:
     outcome = _override(catalog, command)
     if not isinstance(outcome, Refused) and is_generated(command.id):
         values = replace(command.values, meta={})
-        ids = [each for each in catalog.service(command.service) or () if "." in each]
-        for each in sorted(ids):
-            if each != command.id and primary_id(each) == command.id:
+        prefix = f"{command.id}."
+        ids = [each for each in catalog.service(command.service) or () if each.startswith(prefix)]
+        for each in ids[:COPIES_MAX]:
+            if primary_id(each) == command.id:
                 _override(catalog, replace(command, id=each, values=values))
     return outcome
 

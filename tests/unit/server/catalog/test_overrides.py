@@ -20,6 +20,7 @@ from waypost._protocol.commands import (
     ReportCheck,
     RevokeIdentity,
     SetHealth,
+    cost_of,
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import Grants, Identity, Quota
@@ -41,6 +42,15 @@ def feed() -> Feed:
     feed = Feed()
     feed.apply(PROVIDE, Register(instance("i-2")))
     return feed
+
+
+def test_override_changes_no_more_records_than_it_costs(feed: Feed):
+    command = Override("orders", "orders-80-0123456789", OperatorValues(5.0))
+    ids = command.id, *(f"{command.id}.{number}" for number in range(500))
+
+    feed.apply(*(Register(instance(each)) for each in ids), command)
+
+    assert 1 < len(feed.catalog.overrides.layers) <= cost_of(command)
 
 
 def test_values_outlive_a_restart_and_a_snapshot(feed: Feed):
