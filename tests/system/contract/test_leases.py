@@ -54,7 +54,7 @@ async def test_silent_provider_is_evicted_after_two_leases(cluster: Cluster, ser
         await silent.attach(f"s-{service}", ttl_ms=TTL_MS, grace_ms=GRACE_MS)
         await consumer.register(service, port=80, id="heard")
         began = time.monotonic()
-        await silent.register(service, "o1", f"s-{service}")
+        await silent.write(Register(Instance(service, "o1", "o1.invalid", 80), f"s-{service}"))
 
         gone = await recorder.next_of("down", "o1")
 

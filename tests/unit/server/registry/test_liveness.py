@@ -147,7 +147,9 @@ class Cluster:
 
         def test(sessions: OwnedSessions, held: OwnedSession) -> None:
             self._tests.append(
-                lambda: sessions.port_tested(held, "remote", states.get(held.id, state), self.now_ns)
+                lambda: sessions.port_tested(
+                    held, "remote", states.get(held.id, state), self.now_ns
+                )
             )
 
         for node in self.nodes.values():

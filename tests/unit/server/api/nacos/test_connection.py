@@ -75,6 +75,7 @@ async def test_oversized_request_closes_the_connection(nacos: NacosHarness):
 
 @pytest.mark.virtual_time
 async def test_silent_client_turns_suspect_and_loses_its_watches(nacos: NacosHarness):
+    nacos.server.node.sessions.test_port = None  # Nothing listens on the port.
     unauthenticated, frozen = await nacos.connect(sets_up=False), await nacos.connect()
     await frozen.subscribe("web")
     await frozen.register("web", 1)
