@@ -6,11 +6,14 @@ cannot reach it, or a backup restores it. It is *heard* again as soon as that en
 instance gets calls only if no heard one can replace it (see ``_protocol.offers``).
 
 A provider that falls silent may only have lost its route to the registry. The table does not guess
-the cause. It keeps an instance while its service cannot do without it, and reads no other service.
+the cause. It keeps an instance while its service cannot do without it, and counts no other service.
 
 An evicted instance is removed if its lease or connection is silent. Otherwise, it turns critical
 until its checks are heard again. A provider whose port refuses a connection is dead instead of
 silent, and its detector evicts it without this table. Locks never wait for the table.
+
+An address is a host and a port. For a check or an agent, the lease is the TTL, or else the interval
+plus the timeout. A single TTL check fails on time because Consul's users rely on that.
 
 docs/explanation/outages.md has the same rows, and a test compares them.
 """
