@@ -96,6 +96,7 @@ class NativeHarness:
         self.node.start(self.gate, NoPeers())
         self.node.ticker.stop()  # Timers fire only during ``advance``.
         self.features = build_features(NodeRegistry(self.node), Dialer(), None)
+        self.node.sessions.test_port = None  # A real connection would race with the fake clock.
         self.server = NativeServer(self.node, self.features, AgentListeners((), ()), "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []

@@ -328,7 +328,6 @@ async def test_pipelined_requests_are_applied_in_order(
 
 
 async def test_frame_id_may_be_reused_concurrently(native: NativeHarness) -> None:
-    native.node.sessions.test_port = None
     peer = await native.connect()
 
     peer.send_frame(wire.WRITE, 7, [Reg(ORDERS)])

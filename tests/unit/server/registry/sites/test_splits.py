@@ -23,7 +23,7 @@ from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.cluster import site_link
 from waypost._server.registry.writes.errors import unwrap
-from waypost.model import Attachment, Instance
+from waypost.model import NO_PORT, Attachment, Instance
 
 REMOTE = (
     "/v1/health/service/orders?passing&dc=b",
@@ -164,7 +164,8 @@ async def test_spill_over_avoids_a_rolled_back_version_at_each_site(network: Sit
 
     await write_rule(b, "orders", rejecting_rule("new"))
     await a.registry.deregister("orders", "2")
-    instance = Instance("orders", "3", "127.0.0.3", 80, version="old")
+    # The consumer would drop a suspect whose port refuses.
+    instance = Instance("orders", "3", "127.0.0.3", NO_PORT, version="old")
     done = await a.registry.write([Attach("s", a.node.name, 60_000, 0), Register(instance, "s")])
     await a.registry.write([Suspect("s", Attachment(unwrap(done.outcomes[0])))])
 
