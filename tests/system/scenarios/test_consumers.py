@@ -81,3 +81,17 @@ async def test_faulty_canary_loses_the_calls_of_all_consumers(deployment: Deploy
 
     await verify(deployment)
     assert {call.provider for each in consumers for call in each.calls[-10:]} == {stable.name}
+
+
+async def test_reset_from_the_new_owner_of_an_address_is_no_sign_of_life(
+    deployment: Deployment,
+) -> None:
+    await deployment.start_cluster("a")
+    (provider,) = await deployment.deploy("orders")
+    consumers = await deployment.start_consumers("orders")
+
+    with deployment.lost(provider, "power"):
+        await deployment.reuse_address(provider, registers=True)
+        await advance(20)
+
+    assert all(each.calls[-1].found_none for each in consumers)

@@ -270,7 +270,9 @@ class OwnedSessions:
         held = self._held.get(session)
         if held is None or held.connection is not connection:
             return  # Ignore the disconnect, because this connection no longer owns the session.
-        held.connection, held.last_contact_ns = None, now_ns
+        # A reset is no sign of life, because it can come from the new owner of the address.
+        held.last_contact_ns = _last_contact(held) if connection.was_reset else now_ns
+        held.connection = None
         until_ns = now_ns + min(held.grace_ns, held.ttl_ns)
         is_dead = self.test_port is None or held.grace_ns == 0
         held.silent = _Silent(
