@@ -31,11 +31,11 @@ from tests.virtual.programs import (
 _RECOVERY_S: Final = 30.0
 """How long a fault may have effects after its repair. It covers the clients' longest backoff."""
 _HEAL_S: Final = 360
-"""How long the deployment may take to heal. Dead instances can stay for a whole eviction pause."""
+"""How long the deployment may take to heal. It is far longer than any backoff."""
 _QUIET_S: Final = 5.0
 """How long all calls must have succeeded for the deployment to count as healed."""
-_PAUSE_S: Final = 300.0
-"""The longest eviction pause, according to docs/explanation/outages.md."""
+_KEPT_S: Final = 11.0
+"""How long a silent provider is kept at least: two leases of an agent, since its last report."""
 _ELECTION_S: Final = 10.0
 """How long a node may need to rejoin the others after a fault."""
 _REFRESH_S: Final = 3.0
@@ -212,7 +212,7 @@ def _limit(deployment: Deployment, call: Call, working: Sequence[Provider]) -> s
         if any(since_s < each < call.ended_s for each in deployment.rotations_s):
             return "an agent gets a new default token during an outage"
     limits = [
-        _limit_of_return(deployment, call, each) or _limit_of_silence(deployment, call, each)
+        _limit_of_return(deployment, call, each) or _limit_of_eviction(deployment, call, each)
         for each in working
     ]
     return limits[0] if all(limits) else ""
@@ -232,28 +232,17 @@ def _limit_of_return(deployment: Deployment, call: Call, provider: Provider) -> 
     return ""
 
 
-def _limit_of_silence(deployment: Deployment, call: Call, provider: Provider) -> str:
-    """Explain why Consul and DNS lookups omit a provider that has lost the registry."""
-    recent = _faults(deployment, call.began_s - _RECOVERY_S, call.ended_s)
-    own = [each for each in recent if _silences(each, provider) and not each.stops(provider)]
-    if isinstance(call.consumer, PythonConsumer) or not own:
-        return ""
-    if call.ended_s - own[0].began_s > _PAUSE_S:
-        return "a provider is silent for longer than the eviction pause"
-    replicas = [
-        each
-        for each in deployment.all_providers
-        if each.service == call.service
-        and each.added_s < call.ended_s
-        and own[0].began_s < each.removed_s
-    ]
-    histories = {tuple(_silences(fault, each) for fault in recent) for each in replicas}
-    if len(replicas) == 1 or len(histories) > 1:
-        return "a provider falls silent alone"
-    meanwhile = _faults(deployment, own[0].began_s - _ELECTION_S, call.ended_s)
-    if any(isinstance(each, Node) for fault in meanwhile for each in fault.programs):
-        return "providers fall silent while a node fails"
-    return ""
+def _limit_of_eviction(deployment: Deployment, call: Call, provider: Provider) -> str:
+    """Explain the loss of a provider that was silent while another one could replace it."""
+    was_replaceable = any(
+        max(fault.began_s + _KEPT_S, other.added_s)
+        < min(call.ended_s, other.stopping_s, _recovered_s(fault, [provider]))
+        for fault in _faults(deployment, _last_edit_s(deployment, call), call.ended_s)
+        if _silences(fault, provider) and not fault.stops(provider)
+        for other in deployment.all_providers
+        if other.service == call.service and not _silences(fault, other)
+    )
+    return "a silent provider was evicted beside a heard one" if was_replaceable else ""
 
 
 def _outages(deployment: Deployment, call: Call, *programs: Program) -> list[Fault]:

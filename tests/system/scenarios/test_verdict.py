@@ -35,6 +35,18 @@ async def test_failures_that_the_control_shares_are_accepted(deployment: Deploym
     assert any(call.error for call in deployment.of(PythonConsumer)[0].calls)
 
 
+async def test_eviction_beside_a_heard_provider_is_a_known_limit(deployment: Deployment) -> None:
+    silent, heard = await deployment.scale("orders", 2)
+    with deployment.cut_off(silent):
+        await advance(25)
+        with deployment.killed(heard):
+            await advance(10)
+
+    limits = {each.limit for each in await judge(deployment)}
+
+    assert limits == {"a silent provider was evicted beside a heard one"}
+
+
 async def test_misdirected_calls_are_counted(deployment: Deployment) -> None:
     (provider,) = deployment.providers("orders")
     assert count_calls(deployment)["dns.misdirected"] == 0
