@@ -95,3 +95,21 @@ async def test_reset_from_the_new_owner_of_an_address_is_no_sign_of_life(
         await advance(20)
 
     assert all(each.calls[-1].found_none for each in consumers)
+
+
+@pytest.mark.parametrize("api", ["python", "consul"])
+async def test_address_that_was_reused_before_an_outage_gets_no_calls(
+    deployment: Deployment, api: str
+) -> None:
+    await deployment.start_cluster()
+    (provider,) = await deployment.deploy("orders", api=api)
+    consumers = await deployment.start_consumers("orders")
+
+    with deployment.lost(provider, "power"):
+        await deployment.reuse_address(provider, registers=True)
+        await advance(0.5)
+        with deployment.killed(*deployment.nodes):
+            await advance(3)
+        await advance(35)
+
+    assert not any(each.calls[-1].provider for each in consumers)

@@ -13,12 +13,14 @@ from waypost._server.catalog.eviction import Case, Census, decide
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
-from waypost.model import NO_PORT, InstanceId, InstanceKey, Record, Revision, ServiceName
+from waypost.model import NO_PORT, InstanceId, InstanceKey, Record, Revision, ServiceName, Silence
 
 _INTERVAL_MS: Final = 200
 """The time between two passes. It bounds the calls that reach the new owner of an address."""
 _RETRY_MS: Final = 1_000
 """The time after a pass with evictions, in which they are usually committed."""
+_RETURN_MS: Final = 2_000
+"""The time within which all nodes begin their leases again after an outage."""
 _BYTES_PER_TICK: Final = 64 << 10
 """The size of the records that one tick reads, which takes a few milliseconds."""
 _EVICTIONS_PER_WRITE: Final = 256
@@ -57,8 +59,8 @@ class Sweeper:
         self._pass = None
 
     def _run(self, catalog: Catalog, now_ms: int, serving_ms: int) -> Iterator[int]:
-        keys = list(catalog.services.silent)
-        yield from self._search_history(catalog, keys)
+        keys, returned_ms = list(catalog.services.silent), now_ms - serving_ms
+        yield from self._search_history(catalog, keys, returned_ms)
         services: dict[ServiceName, Census] = {}
         evictions: list[tuple[ServiceName, InstanceId, Revision, str]] = []
         for key in keys:
@@ -80,7 +82,7 @@ class Sweeper:
                 services[key[0]],
                 min(silent_ms, serving_ms),
                 self._hold_ms,
-                self._has_lost_address(record, silence.heard_ms),
+                self._has_lost_address(record, _owned_ms(record, silence, returned_ms)),
                 _is_revoked(catalog, key),
             )
             if (result := decide(case)).evicts:
@@ -100,7 +102,9 @@ class Sweeper:
         is_own = key == key_of(record) or (session != "" and session == record.session)
         return at_ms > max(heard_ms, 0) and not is_own
 
-    def _search_history(self, catalog: Catalog, keys: list[InstanceKey]) -> Iterator[int]:
+    def _search_history(
+        self, catalog: Catalog, keys: list[InstanceKey], returned_ms: int
+    ) -> Iterator[int]:
         """Update ``_claims`` for the addresses of some silent instances."""
         claims: _Claims = {}
         new_since_ms: list[int] = []
@@ -110,7 +114,7 @@ class Sweeper:
                 address = record.instance.host, record.instance.port
                 claims[address] = self._claims.get(address, (0, key, ""))
                 if address not in self._claims:
-                    new_since_ms.append(record.silence.heard_ms)
+                    new_since_ms.append(_owned_ms(record, record.silence, returned_ms))
         history, after = catalog.history, self._searched
         if new_since_ms:
             before = history.revision_before(min(new_since_ms))
@@ -126,6 +130,17 @@ class Sweeper:
                 if is_new and not other.suspect and (instance.host, instance.port) in claims:
                     claims[instance.host, instance.port] = entry.at_ms, key_of(other), other.session
                 yield len(row)
+
+
+def _owned_ms(record: Record, silence: Silence, returned_ms: int) -> int:
+    """Return the last time at which an instance is known to have had its address.
+
+    All leases begin again when the registry returns, although no provider has been heard yet.
+    """
+    is_restarted = silence.source != "restore" and abs(silence.heard_ms - returned_ms) < _RETURN_MS
+    if is_restarted and record.since_ms < returned_ms:
+        return min(record.since_ms, silence.heard_ms)
+    return silence.heard_ms
 
 
 def _read(catalog: Catalog, key: InstanceKey) -> Generator[int, None, Record | None]:
