@@ -356,20 +356,16 @@ def test_slow_program_is_registered_once_it_listens(
         assert provider.stop().code == 0
 
 
-def test_last_instance_does_not_linger(cli: Cli, server: str, program: Program) -> None:
-    with cli.start(
-        *program.arguments("last", "simple", "--linger", "1h"), server=server
-    ) as provider:
+def test_last_instance_does_not_wait_for_consumers(cli: Cli, server: str, program: Program) -> None:
+    with cli.start(*program.arguments("last", "simple"), server=server) as provider:
         wait_for_program(provider, program, "last")
 
         assert "Drained at once" in provider.stop().err
 
 
-def test_program_keeps_serving_during_linger(
-    cli: Cli, server: str, registry: BlockingRegistry, program: Program
-) -> None:
+def test_program_keeps_serving_during_linger(cli: Cli, server: str, program: Program) -> None:
     arguments = program.arguments("linger", "simple", "--linger", "1h")
-    with cli.start(*arguments, server=server) as provider, registry.register("linger", port=9):
+    with cli.start(*arguments, server=server) as provider:
         wait_for_program(provider, program, "linger")
         provider.send_signal(signal.SIGTERM)
         provider.wait_for_stderr("Drained")

@@ -536,12 +536,15 @@ class _Provider:
             return False
         if drained.is_last:
             self._report("drained", "Drained at once, because no other instance can take calls.")
-            return True
-        confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
-        self._report("drained", f"Drained, {confirmation}.")
+        else:
+            confirmation = output.confirmation_text(
+                drained.watchers, drained.unseen, drained.unreached
+            )
+            self._report("drained", f"Drained, {confirmation}.")
+        # The last instance lingers too, because that protects the responses that we cannot see.
         if self._program is not None:
             await asyncio.sleep(self._linger_s)
-        return False
+        return drained.is_last
 
     def _report(self, event: str, text: str) -> None:
         """Print an event, ignoring write errors so that a closed pipe is not fatal."""
