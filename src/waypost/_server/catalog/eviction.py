@@ -20,7 +20,9 @@ docs/explanation/outages.md has the same rows, and a test compares them.
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from waypost._protocol.preference import tier_of
 from waypost._protocol.routing import RoutingRule
@@ -72,7 +74,7 @@ class Census:
         return -tier_of(rule, version), rule.shares.get(version, float(rule.accepts(version)))
 
 
-class Case(NamedTuple):
+class Case(msgspec.Struct, frozen=True):
     """A silent instance, and everything else that the table reads."""
 
     record: Record
@@ -85,7 +87,7 @@ class Case(NamedTuple):
     is_revoked: bool = False
 
 
-class TableRow(NamedTuple):
+class TableRow(msgspec.Struct, frozen=True):
     condition: str
     evicts: bool
     matches: Callable[[Case], bool]
