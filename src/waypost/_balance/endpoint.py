@@ -34,6 +34,7 @@ class TrackedEndpoint:
         why: The reason why the share is reduced, or "".
         load_weight: The weight that the registry derived from load reports, where 1 is normal.
         joined_ns: The start of the current or upcoming slow start, or None if there is none.
+        used_ns: The end of the latest call that the working set has seen.
         known_until_s: The time until which fast, successful calls need not be measured.
         strikes: The evidence from consecutive failures that the instance is broken.
         last_failure_ns: The time of the latest failure.
@@ -94,6 +95,7 @@ class TrackedEndpoint:
         "spread",
         "strikes",
         "typical_ns",
+        "used_ns",
         "waited_ns",
         "why",
         "why_ejected",
@@ -113,6 +115,7 @@ class TrackedEndpoint:
         self.load_weight = 1.0
         self.joined_ns: int | None = None
         self.known_until_s = 0.0
+        self.used_ns = -inf
         # The ``overload`` module maintains these fields.
         self.rejections = self.overloaded_until_ns = 0
         self.rejection_rate = 0.0
@@ -131,6 +134,11 @@ class TrackedEndpoint:
     def instance(self) -> Instance:
         """The instance as registered by its provider, including its host and port."""
         return self.record.instance
+
+    @property
+    def weight(self) -> float:
+        """The registered weight of an instance that is not drained."""
+        return self.record.instance.weight or 1
 
     def __repr__(self) -> str:
         return f"Endpoint({self.id!r}, in_flight={self.in_flight})"

@@ -15,65 +15,92 @@ a random choice.
 An instance that returns errors immediately always has the fewest calls in flight and reports no
 load. While its calls yield no latency samples, it therefore gains nothing from either number.
 
-These properties assume uniform sampling. If traffic shares or load weights differ, sampling is
-weighted by them, and the two samples may be the same instance. Registered weights have no effect,
-except that 0 drains an instance.
+These properties assume uniform sampling. If traffic shares, registered weights or load weights
+differ, sampling is weighted by them, and the two samples may be the same instance.
+
+The samples come from the consumer's ``working_set``. If the chosen member is busy, the call needs
+another connection anyway, so it goes to the next idle instance outside the set.
 
 Sources: Mitzenmacher, The Power of Two Choices in Randomized Load Balancing (IEEE TPDS 12, 2001)
 and How Useful Is Old Information? (IEEE TPDS 11, 2000). The load metric comes from the peak EWMA
 balancers of Finagle and Linkerd.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import floor
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.latency import ALIKE
 from waypost._balance.policy import Rng
 from waypost._balance.shares import lottery
+from waypost._balance.working_set import WorkingSet
 
 
 class LeastResponseTime:
     """A policy that samples two random instances and picks the one expected to respond sooner."""
 
-    __slots__ = ("_endpoints", "_random", "compared")
+    __slots__ = ("_overflow", "_random", "_tickets", "_working_set", "compared")
 
     def __init__(self, random: Rng) -> None:
         self._random = random
-        self._endpoints: Sequence[TrackedEndpoint] = ()
+        self._working_set = WorkingSet(random)
+        self._tickets: Sequence[TrackedEndpoint] = ()
+        self._overflow: Mapping[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
         self.compared: tuple[TrackedEndpoint, ...] = ()
         """The two endpoints that the latest pick compared."""
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints to pick from."""
-        measured = [each.load_weight for each in endpoints if not each.is_unmeasured]
+        self._working_set.replace(endpoints)
+        self.weigh()
+
+    def weigh(self) -> None:
+        """Apply the current working set and load weights."""
+        shares, self._overflow = self._working_set.select()
+        measured = [each.load_weight for each in shares if not each.is_unmeasured]
         usual = sum(measured) / len(measured) if measured else 1.0
         weights = [
-            each.share * (min(each.load_weight, usual) if each.is_unmeasured else each.load_weight)
-            for each in endpoints
+            share * (min(each.load_weight, usual) if each.is_unmeasured else each.load_weight)
+            for each, share in shares.items()
         ]
-        is_even = min(weights) == max(weights)
-        self._endpoints = endpoints if is_even else lottery(endpoints, weights, self._random())
+        members, is_even = tuple(shares), min(weights) == max(weights)
+        self._tickets = members if is_even else lottery(members, weights, self._random())
 
-    def choose(self, endpoints: Sequence[TrackedEndpoint] = ()) -> TrackedEndpoint:
-        """Sample two endpoints at random, and return the one that is expected to respond sooner.
+    def note_call(
+        self, endpoint: TrackedEndpoint, elapsed_ns: int, usual_ns: float, now_ns: int
+    ) -> None:
+        """Adapt the working set to a call that has ended."""
+        if self._working_set.note_call(endpoint, elapsed_ns, usual_ns, now_ns):
+            self.weigh()
 
-        If ``endpoints`` is empty, sample from all endpoints.
-        """
-        endpoints = endpoints or self._endpoints
+    def pick(self) -> TrackedEndpoint:
+        """Pick the instance for a new call."""
+        self._working_set.calls += 1
+        best = self.choose(self._tickets)
+        if best.in_flight:
+            for other in self._overflow.get(best, ()):
+                if other.in_flight < best.in_flight:
+                    best = self._better(best, other)
+                    if not best.in_flight:
+                        break
+        return best
+
+    def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+        """Sample two endpoints at random, and return the one that is expected to respond sooner."""
         n = len(endpoints)
         # Draw one of the n * (n - 1) ordered pairs with a single random number. The second endpoint
         # is 1 to n - 1 positions before the first, wrapping around.
         pair = floor(self._random() * (n * (n - 1)))
         i = pair % n
-        a = endpoints[i]
-        b = endpoints[i - 1 - pair // n]
+        return self._better(endpoints[i], endpoints[i - 1 - pair // n])
+
+    def _better(self, a: TrackedEndpoint, b: TrackedEndpoint) -> TrackedEndpoint:
         self.compared = a, b
         b_in_flight = b.in_flight
         if b.is_unmeasured and not a.is_unmeasured:
             b_in_flight = max(b_in_flight, a.in_flight)
         if a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost:
-            return a if a.in_flight <= b_in_flight else b
+            # Count the new call for b, or else a light instance would win whenever it is idle.
+            is_busier = a.in_flight and a.in_flight * b.weight >= (b_in_flight + 1) * a.weight
+            return b if is_busier else a
         return a if a.cost * (a.in_flight + 1) <= b.cost * (b_in_flight + 1) else b
-
-    pick = choose

@@ -171,7 +171,7 @@ class ServicePool:
             endpoint.load_weight = max(weights.get(endpoint.id, 1.0), lightest)
         for group in self._routing.groups_in_use:
             if group.preferred and isinstance(group.policy, LeastResponseTime):
-                group.policy.replace(group.preferred)
+                group.policy.weigh()
 
     def _share_out(self, now_ns: int) -> None:
         if now_ns >= self._weights_end_ns:
@@ -273,6 +273,8 @@ class ServicePool:
         if self._began_ns is None:
             self._began_ns = now_ns
         endpoint.is_unmeasured = not ok
+        if isinstance(policy := self._routing.group_of(endpoint).policy, LeastResponseTime):
+            policy.note_call(endpoint, elapsed_ns, self._latency.usual_ns, now_ns)
         why = self._judge(endpoint, elapsed_ns, outcome, now_ns)
         if not ok and outcome != "client_error" and self._routing.note_failure(endpoint, now_ns):
             self._due_ns = now_ns

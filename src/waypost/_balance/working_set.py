@@ -1,0 +1,155 @@
+"""The working set: the instances that one consumer currently calls, so that it reuses connections.
+
+A consumer keeps its instances in a random order, and calls the first few. The set has as many
+instances as the consumer's calls keep connected, or more if those calls would be a noticeable load
+for so few. From time to time, the first instance moves to the end of the order.
+
+Only instances with the same share and weight can stand in for each other. Each such class has its
+own members, which receive the calls of the whole class. The working set therefore does not change
+the share of a zone, a weight or an instance in slow start.
+
+Sources: Finagle's aperture, and gRPC's random subsetting (gRFC A68).
+"""
+
+from collections.abc import Sequence
+from math import inf
+from typing import Final
+
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.latency import USUAL_STEP
+from waypost._balance.policy import Rng
+
+SIZE_MIN: Final = 3
+"""The smallest working set. If one member is slow, two remain to share the calls."""
+_SIZE_PER_CALL: Final = 32
+"""The number of members for each call in flight, on average.
+
+Random sets overlap unevenly, which is harmless if one consumer is a small part of an instance's
+load. The value was tuned with ``benchmarks/balancing``.
+"""
+_IDLE_MAX: Final = 96
+"""The number of members beyond two for each call in flight. Their connections must stay pooled."""
+_KEEP_ALIVE_NS: Final = 4_000_000_000
+"""How long an idle connection is assumed to stay usable. uvicorn and Node.js close it after 5 s."""
+_REUSE_NS: Final = 600_000_000
+"""The mean time between two calls to a member at which its connection almost never expires."""
+_REVIEW_CALLS: Final = 16
+"""The number of calls over which their rate is measured. Fewer would be mostly noise."""
+_ROTATION_CALLS: Final = 96
+"""The fewest calls between two rotations, so that 1% of the calls open a connection."""
+_ROTATION_NS: Final = 1_000_000_000
+"""The shortest time between two rotations, which limits the unused connections that they leave."""
+_DELAYED: Final = 1.5
+"""How many times as long as usual a call must take to count as delayed by its handshake.
+
+Over a slow link, TCP's handshake doubles the time. Chance makes about one call in five this slow.
+"""
+
+
+class WorkingSet:
+    """Decides which instances of a group are in use. Until a call has ended, all of them are."""
+
+    def __init__(self, random: Rng) -> None:
+        self._random = random
+        self._order: list[TrackedEndpoint] = []
+        self._classes: dict[float, list[TrackedEndpoint]] = {}
+        """The instances in their order, by the product of share and weight."""
+        self._size = inf
+        self.calls = 0
+        """The number of calls since the last review. The policy counts them."""
+        self._reviewed_ns: int | None = None
+        self._rotated_ns = self._calls_since_rotation = 0
+        self._interval_ns = 0.0
+        """The average time from one call to the next."""
+        self._connected_ns = 0.0
+        """The average duration of a call that probably found an open connection."""
+        self._delayed = 0.0
+        """The fraction of the other calls that took much longer."""
+
+    def replace(self, endpoints: Sequence[TrackedEndpoint]) -> None:
+        """Set the instances. Known ones keep their order, and new ones get a random place."""
+        known, current = set(self._order), set(endpoints)
+        self._order = order = [each for each in self._order if each in current]
+        for endpoint in endpoints:
+            if endpoint not in known:
+                order.insert(int(self._random() * (len(order) + 1)), endpoint)
+        self._classify()
+
+    def _classify(self) -> None:
+        self._classes = {}
+        for endpoint in self._order:
+            self._classes.setdefault(endpoint.share * endpoint.weight, []).append(endpoint)
+
+    def select(
+        self,
+    ) -> tuple[dict[TrackedEndpoint, float], dict[TrackedEndpoint, Sequence[TrackedEndpoint]]]:
+        """Return each member's relative share, and the instances to use if that member is busy."""
+        shares: dict[TrackedEndpoint, float] = {}
+        overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
+        total = sum(share * len(endpoints) for share, endpoints in self._classes.items())
+        for share, endpoints in self._classes.items():
+            count = _count_members(endpoints, self._size * (share * len(endpoints) / total))
+            members = endpoints[:count]
+            shares |= dict.fromkeys(members, share * len(endpoints) / count)
+            if others := [e for e in endpoints[count : count + _IDLE_MAX] if e.load_weight >= 1]:
+                overflow |= dict.fromkeys(members, others)
+        return shares, overflow
+
+    def note_call(
+        self, called: TrackedEndpoint, elapsed_ns: int, usual_ns: float, now_ns: int
+    ) -> bool:
+        """Learn from a call that has ended. Return True if the members may have changed."""
+        if len(self._order) <= SIZE_MIN:
+            self._reviewed_ns, self._size = None, inf
+            return False
+        idle_ns, called.used_ns = now_ns - elapsed_ns - called.used_ns, now_ns
+        if not called.is_unmeasured:
+            if idle_ns < _KEEP_ALIVE_NS:
+                self._connected_ns = _blend(self._connected_ns or elapsed_ns, elapsed_ns)
+            elif self._connected_ns:
+                self._delayed = _blend(self._delayed, elapsed_ns > _DELAYED * self._connected_ns)
+        if self._reviewed_ns is None:
+            self._order.sort(key=lambda each: each is not called)  # Its connection is open.
+            self._classify()
+            self._reviewed_ns, self._rotated_ns, self.calls = now_ns, now_ns, 0
+            self._size = SIZE_MIN
+            return True
+        return self.calls >= _REVIEW_CALLS and self._review(self._reviewed_ns, usual_ns, now_ns)
+
+    def _review(self, since_ns: int, usual_ns: float, now_ns: int) -> bool:
+        """Resize the set, and rotate it if that is due. Return True if it may have changed."""
+        interval_ns = max((now_ns - since_ns) / self.calls, 1)
+        self._interval_ns = _blend(self._interval_ns or interval_ns, interval_ns)
+        self._calls_since_rotation += self.calls
+        self._reviewed_ns, self.calls = now_ns, 0
+        before, self._size = self._size, self._needed_size(usual_ns)
+        if self._calls_since_rotation < _ROTATION_CALLS or now_ns < self._rotated_ns + _ROTATION_NS:
+            return self._size != before
+        self._rotated_ns, self._calls_since_rotation = now_ns, 0
+        self._order.append(self._order.pop(0))
+        self._order[-1].sampled_at_ns = None  # Its next response time will include a handshake.
+        self._classify()
+        return True
+
+    def _needed_size(self, usual_ns: float) -> float:
+        in_flight = usual_ns / self._interval_ns
+        size = min(_REUSE_NS / self._interval_ns, _SIZE_PER_CALL * max(in_flight, 1))
+        if self._delayed < 0.5:  # Most handshakes cost little time, so an even load comes first.
+            size = max(size, _SIZE_PER_CALL * in_flight)
+            if max(size, 1) * self._interval_ns > _KEEP_ALIVE_NS:
+                return inf  # The connections would expire anyway.
+        return round(min(size, _IDLE_MAX + 2 * in_flight))
+
+
+def _count_members(endpoints: Sequence[TrackedEndpoint], size: float) -> int:
+    """Return how many instances fill a set. One with a reduced load weight counts as a fraction."""
+    missing = max(size, SIZE_MIN)
+    if missing < len(endpoints):
+        for count, endpoint in enumerate(endpoints, start=1):
+            if (missing := missing - endpoint.load_weight) < 0.5:
+                return count
+    return len(endpoints)
+
+
+def _blend(average: float, value: float) -> float:
+    return average + (value - average) * USUAL_STEP
