@@ -3,7 +3,8 @@
 The model follows section 5 of Wydrowski et al., Prequal (NSDI 2024). Each server has four workers
 and one queue. The work per request follows a normal distribution, truncated at 0, whose standard
 deviation equals its mean. Requests arrive at random and time out after five seconds. The network
-has no latency, except that load weights reach the clients after a short delay.
+has no latency by default, except that load weights reach the clients after a short delay. A request
+that finds no idle connection pays for a handshake.
 """
 
 import heapq
@@ -21,7 +22,11 @@ from waypost.model import Instance, LoadReport, Record
 WORKERS = 4
 TIMEOUT_S = 5.0
 """The request deadline. A slower request counts as taking exactly this long."""
-WARM_UP_S, MEASURED_S = 10.0, 15.0
+WARM_UP_S = 10.0
+KEEP_ALIVE_S = 5.0
+"""How long a server keeps an idle connection, like uvicorn."""
+HANDSHAKE_S = 0.002
+"""The time that a TLS handshake takes in Python, in addition to its two round trips."""
 DWELL_S = 5.0
 """The time between speed changes of a server, so that each run covers several changes."""
 _STEPS = 5
@@ -41,6 +46,8 @@ class Setting(NamedTuple):
     clients: int = 100
     open_max: Callable[[int], float] = lambda _: inf
     """Returns the number of open requests at which a server rejects new requests immediately."""
+    measured_s: float = 15.0
+    round_trip_s: float = 0.0
 
 
 def with_antagonists(_: int, rng: Random) -> float:
@@ -58,10 +65,12 @@ def unequal(number: int, _: Random) -> float:
 class Server:
     def __init__(self, number: int, setting: Setting, rng: Random) -> None:
         offset = rng.random()
-        self._changes = [(n + offset) * DWELL_S for n in range(20)]
+        self._changes = [(n + offset) * DWELL_S for n in range(40)]
         self._speeds = [setting.speed(number, rng) for _ in self._changes]
         self._free = [0.0] * WORKERS
         self.open = self.completed = self.rejected = 0
+        self.served = 0
+        """The number of requests that were accepted after the warm-up."""
         self.open_s = self._counted = 0.0
         self.recent: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=16))
         """Recent response times, by the number of requests in flight on arrival. Used by probes."""
@@ -99,8 +108,13 @@ class Simulation:
         self.now = 0.0
         self.rejected = 0
         """The number of requests that were rejected after the warm-up. They are not retried."""
+        self.handshakes = 0
+        """The number of connections that were opened after the warm-up."""
+        self._idle: dict[tuple[int, int], list[float]] = defaultdict(list)
+        """The times since which the connections from each client to each server have been idle."""
         self.servers = [Server(n, setting, self._requests) for n in range(setting.servers)]
-        self.weighed: list[ServicePool] = []
+        self.weights: dict[str, float] | None = None
+        """The load weights that have reached the clients, or None if they use none."""
         self._weights, self._under_way = LoadWeights(), dict[str, float]()
 
     def run(self, make: Callable[["Simulation"], Client]) -> list[float]:
@@ -111,18 +125,19 @@ class Simulation:
         ends: list[tuple[float, float, int, int, int]] = []
         took: list[float] = []
         arrival, step = 0.0, 0
-        while (arrival := arrival + rng.expovariate(rate)) < WARM_UP_S + MEASURED_S:
+        while (arrival := arrival + rng.expovariate(rate)) < WARM_UP_S + setting.measured_s:
             while ends and ends[0][0] <= arrival:
                 self.now, began, number, client, were_open = heapq.heappop(ends)
                 server = self.servers[number]
                 server.count(self.now, -1)
                 server.completed += 1
+                self._idle[client, number].append(self.now)
                 server.recent[were_open].append(self.now - began)
                 is_late = self.now - began >= TIMEOUT_S - 1e-6
                 outcome: Outcome = "failed_after_sending" if is_late else "success"
                 clients[client].end(number, self.now - began, outcome)
             self.now = arrival
-            if self.weighed and arrival >= step * REPORT_S / _STEPS:
+            if self.weights is not None and arrival >= step * REPORT_S / _STEPS:
                 self._report(step % _STEPS)
                 step += 1
             while (work := rng.gauss(1, 1)) <= 0:
@@ -135,11 +150,21 @@ class Simulation:
                 clients[client].end(number, 0.0, "overloaded")
                 continue
             end = server.end_of(arrival, work / 1.288 * setting.work_s)
+            end = min(end + self._network_s(client, number), arrival + TIMEOUT_S)
             heapq.heappush(ends, (end, arrival, number, client, server.open))
             server.count(arrival, 1)
             if arrival > WARM_UP_S:
+                server.served += 1
                 took.append(end - arrival)
         return sorted(took)
+
+    def _network_s(self, client: int, number: int) -> float:
+        """Take a connection, and return the time that a request spends outside the server."""
+        idle = self._idle[client, number]
+        if idle and self.now - idle.pop() < KEEP_ALIVE_S:
+            return self._setting.round_trip_s
+        self.handshakes += self.now > WARM_UP_S
+        return HANDSHAKE_S + 3 * self._setting.round_trip_s
 
     def _report(self, step: int) -> None:
         for number, server in list(enumerate(self.servers))[step::_STEPS]:
@@ -150,8 +175,7 @@ class Simulation:
         if step == 0:
             self._under_way = self._weights.take()
         elif step == 1:
-            for pool in self.weighed:
-                pool.weigh(self._under_way)
+            self.weights = self._under_way
 
 
 class Ours:
@@ -164,10 +188,16 @@ class Ours:
         self._endpoints: list[TrackedEndpoint] = sorted(
             self._pool.endpoints, key=lambda e: int(e.id)
         )
+        self._simulation, self._weights = simulation, dict[str, float]()
         if is_weighed:
-            simulation.weighed.append(self._pool)
+            simulation.weights = {}
 
     def begin(self) -> int:
+        # Only a pick uses the weights, so thousands of quiet clients can skip most updates.
+        weights = self._simulation.weights
+        if weights is not None and weights is not self._weights and (weights or self._weights):
+            self._weights = weights
+            self._pool.weigh(weights)
         self._pool.start(endpoint := self._pool.pick())
         return int(endpoint.id)
 
