@@ -11,6 +11,8 @@ from waypost._balance.affinity import Affinity
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.least_response_time import LeastResponseTime
 from waypost._balance.policy import Policy, Rng
+from waypost._balance.random import Random
+from waypost._balance.round_robin import RoundRobin
 from waypost._balance.shares import assign_shares
 from waypost.model import InstanceId
 
@@ -42,7 +44,10 @@ class Group:
 
     def share_out(self, zone: str, now_ns: int) -> int:
         """Update the instances' shares and the policy, and return the time of the next update."""
-        due_ns = assign_shares(self.endpoints, self.expected, zone, now_ns)
+        uses_weights = not isinstance(self.policy, Random | RoundRobin)
+        due_ns = assign_shares(
+            self.endpoints, self.expected, zone, now_ns, uses_weights=uses_weights
+        )
         preferred = tuple(endpoint for endpoint in self.endpoints if endpoint.share)
         if preferred:
             self.policy.replace(preferred)

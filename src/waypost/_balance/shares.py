@@ -3,9 +3,11 @@
 Policies only see the resulting shares, so these features work with every policy and add no cost to
 a pick.
 
-Source: Envoy's slow start, panic threshold and overprovisioning factor.
+Sources: Envoy's slow start, panic threshold and overprovisioning factor. Kubernetes' KEP-2433 also
+limits the overload of a small zone.
 """
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -22,11 +24,10 @@ _SLOW_START_STEPS: Final = 10
 
 Each step rebuilds the policy's lookup table, so the number is kept small.
 """
-_OVERPROVISIONING: Final = 1.4
-"""The overprovisioning factor for zone preference, which is Envoy's default.
+_OVERPROVISIONING: Final = 1.5
+"""The factor by which zone preference may raise the load of an instance.
 
-All calls stay in the preferred zone as long as at least 1 / 1.4, or about 71%, of its instances are
-usable.
+Envoy's default is 1.4. With 1.5, a zone of two instances keeps its calls beside zones of three.
 """
 _TICKETS_MAX: Final = 16_384
 """The maximum size of the table that ``lottery`` builds. Larger tables cause more cache misses."""
@@ -39,10 +40,13 @@ def assign_shares(
     expected: Sequence[TrackedEndpoint],
     zone: str,
     now_ns: int,
+    *,
+    uses_weights: bool,
 ) -> int:
     """Set the shares and ``why`` of each candidate, and return the time of the next update.
 
     ``expected`` lists all instances that should be serving, whether or not they are healthy.
+    ``uses_weights`` states whether the policy multiplies the shares by the registered weights.
     """
     due_ns = NEVER
     # Limit the number of ejections, so that at least half of the expected instances keep receiving
@@ -79,23 +83,36 @@ def assign_shares(
     for endpoint in candidates:
         endpoint.key_share = endpoint.share
     if zone:
-        _prefer_zone(usable, reductions, sum(each.instance.zone == zone for each in expected), zone)
+        _prefer_zone(usable, reductions, expected, zone, uses_weights=uses_weights)
     return due_ns
 
 
 def _prefer_zone(
     usable: list[TrackedEndpoint],
     reductions: Mapping[TrackedEndpoint, float],
-    expected_here: int,
+    expected: Sequence[TrackedEndpoint],
     zone: str,
+    *,
+    uses_weights: bool,
 ) -> None:
-    here = sum(reductions.get(each, 1) for each in usable if each.instance.zone == zone)
-    elsewhere = [each for each in usable if each.instance.zone != zone]
+    """Use only as much of the other zones' capacity as the consumer's zone lacks."""
+
+    def weight_of(endpoint: TrackedEndpoint) -> float:
+        return (endpoint.instance.weight or 1.0) if uses_weights else 1.0
+
+    capacities = defaultdict[str, float](float)
+    for endpoint in usable:
+        capacities[endpoint.instance.zone] += weight_of(endpoint) * reductions.get(endpoint, 1)
+    here = capacities.pop(zone, 0.0)
+    elsewhere = sum(capacities.values())
     if not here or not elsewhere:
         return
-    local_share = min(1.0, _OVERPROVISIONING * here / expected_here)
-    spilled = min(1.0, (1 - local_share) / local_share * here / len(elsewhere))
-    for endpoint in elsewhere:
+    # Crashed instances leave the list, so only the other zones show how large this one should be.
+    registered = sum(weight_of(each) for each in expected if each.instance.zone == zone)
+    needed = max(registered, elsewhere / len(capacities)) / _OVERPROVISIONING
+    # A rounding error must not become a share, because schedules give every share some calls.
+    spilled = round(min(1.0, max(0.0, needed - here) / elsewhere), 9)
+    for endpoint in (each for each in usable if each.instance.zone != zone):
         endpoint.share *= spilled
         endpoint.why = f"not in zone {zone}"
 

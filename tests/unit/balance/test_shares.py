@@ -84,7 +84,7 @@ def test_new_instance_starts_slowly(policy: str) -> None:
 
 def test_calls_spill_from_zone_with_few_healthy_instances(policy: str) -> None:
     consumer = Consumer(policy, "", zone="near")
-    for critical, spilled in (("", 0), ("a", 0), ("ab", 300), ("abcd", 1_000)):
+    for critical, spilled in (("", 0), ("a", 0), ("ab", 250), ("abcd", 1_000)):
         local = [
             record(name, zone="near", health="critical" if name in critical else "passing")
             for name in "abcd"
@@ -93,6 +93,35 @@ def test_calls_spill_from_zone_with_few_healthy_instances(policy: str) -> None:
         calls = consumer.call(10)
 
         assert calls["x"] + calls["y"] == pytest.approx(spilled, rel=0.2)
+
+
+@pytest.mark.parametrize(
+    ("zones", "local"),
+    [
+        ("ab", 1), ("aaab", 1), ("abcc", 1), ("aabbbccc", 1),
+        ("abb", 0.75), ("abbb", 0.5), ("abbbccc", 0.5), ("a" + 10 * "b", 0.15),
+    ],
+)  # fmt: skip
+def test_small_zone_keeps_calls_by_its_size(policy: str, zones: str, local: float) -> None:
+    consumer = Consumer(policy, "", zone="a")
+    consumer.pool.replace(record(f"{zone}{n}", zone=zone) for n, zone in enumerate(zones))
+    spilled = sum(count for name, count in consumer.call(10).items() if name[0] != "a")
+
+    assert spilled == pytest.approx(1_000 * (1 - local), rel=0.2)
+
+
+@pytest.mark.parametrize(("weight", "share"), [(0.2, 0), (0.05, 0.5)])
+def test_zone_capacity_counts_weights_if_the_policy_does(
+    policy: str, weight: float, share: float
+) -> None:
+    pool = Consumer(policy, "", zone="near").pool
+    remote = [record(name, zone="far", weight=0.1) for name in "xyz"]
+    pool.replace([record("a", zone="near", weight=weight), *remote])
+    share = 1 / 3 if policy in ("random", "round_robin") else share
+
+    assert [each.share for each in pool.endpoints] == pytest.approx(
+        [1, share, share, share], rel=1e-6, abs=0
+    )
 
 
 def test_calls_leave_a_zone_whose_instances_fail(policy: str) -> None:
