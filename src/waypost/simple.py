@@ -205,9 +205,9 @@ class ServiceRegistry:
         Args:
             name: The service name, such as "orders" or "team-a/orders".
             url: The base URL of the provider, such as "http://10.0.0.5:9001/api".
-            weight: The share of traffic relative to other instances, from 0 to 65535, for the
-                "weighted" policy. A weight of 0 drains the instance under every policy. None counts
-                as 1.
+            weight: The share of traffic relative to other instances, from 0 to 65535. The "random"
+                and "round_robin" policies ignore it, except that 0 always drains the instance. None
+                counts as 1.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
             lane: The lane to register in, so that the instance gets only the calls that are marked
@@ -380,9 +380,9 @@ class ServiceProvider:
             url: The base URL of the provider, such as "http://10.0.0.5:9001/api".
             registry: The registry to use. Defaults to a new ``ServiceRegistry()``, which ``stop``
                 closes.
-            weight: The share of traffic relative to other instances, from 0 to 65535, for the
-                "weighted" policy. A weight of 0 drains the instance under every policy. None counts
-                as 1.
+            weight: The share of traffic relative to other instances, from 0 to 65535. The "random"
+                and "round_robin" policies ignore it, except that 0 always drains the instance. None
+                counts as 1.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
             lane: The lane to register in, so that the instance gets only the calls that are marked

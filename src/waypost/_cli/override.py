@@ -27,7 +27,12 @@ def override() -> None:
 @override.command("set")
 @click.argument("name")
 @click.argument("instance_id", metavar="ID")
-@click.option("--weight", type=float, help="The instance's relative share of the traffic.")
+@click.option(
+    "--weight",
+    type=float,
+    help="The instance's relative share of the calls from clients that use weights, as the default "
+    "policy does. 0 drains the instance.",
+)
 @click.option("--maintenance", metavar="REASON", help="Send no new calls to the instance.")
 @click.option(
     "--meta",

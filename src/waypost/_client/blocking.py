@@ -342,9 +342,9 @@ class BlockingRegistry:
                 address of the connection to the registry.
             id: The instance id. Passing an existing id supersedes the previous registration. The
                 default is derived from the machine's name and the address, once that is known.
-            weight: The share of traffic relative to other instances, from 0 to 65535, for the
-                "weighted" policy. A weight of 0 drains the instance under every policy. None counts
-                as 1.
+            weight: The share of traffic relative to other instances, from 0 to 65535. The "random"
+                and "round_robin" policies ignore it, except that 0 always drains the instance. None
+                counts as 1.
             zone: The availability zone of the instance.
             version: The version of the software that the instance runs.
             lane: The lane to register in, so that the instance gets only the calls that are marked

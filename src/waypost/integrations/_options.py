@@ -22,7 +22,7 @@ class ServeOptions(TypedDict, total=False):
             the address that the server is bound to, and then to an address of this machine that
             the registry can reach.
         id: The instance id. The default is derived from the machine's name and the address.
-        weight: The share of traffic relative to other instances, for the "weighted" policy.
+        weight: The share of traffic relative to other instances, as in ``Registry.register``.
         zone: The availability zone of the instance. Defaults to ``$WAYPOST_ZONE``.
         version: The version that the instance runs. Defaults to ``$WAYPOST_VERSION``.
         lane: The lane to register in, which also marks the calls that the requests make. Defaults

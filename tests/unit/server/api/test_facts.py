@@ -2,6 +2,7 @@
 
 import json
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -258,3 +259,16 @@ async def test_catalog_has_the_version_tag_of_other_apis(
 
     assert (await get(server, "/v1/catalog/services"))["web"] == tags
     assert (await get(server, "/v1/catalog/service/web"))[0]["ServiceTags"] == tags
+
+
+@pytest.mark.parametrize("source", SOURCES)
+async def test_overridden_weight_reaches_every_api(server: LocalServer, source: str) -> None:
+    await write(server, *SOURCES[source])
+    (instance,) = (await get(server, "/api/v1/services/web"))["instances"]
+    path = f"/api/v1/services/web/instances/{quote(instance['id'], safe='')}/override"
+    (await server.client.put(path, json={"weight": 7})).raise_for_status()
+    consul, nacos, eureka = [await read(server, api) for api in ("consul", "nacos", "eureka")]
+
+    assert consul["Weights"]["Passing"] == nacos["weight"] == 7
+    for meta in consul["Meta"], nacos["metadata"], eureka["metadata"]:
+        assert meta["weight"] == "7"
