@@ -92,8 +92,6 @@ SESSION_TTL_MS: Final = 6_000
 
 Consul's gossip needs about as long, and an agent needs at most 4 s to leave a node that hangs.
 """
-WHY_MACHINE_DEAD: Final = f"check {ALIVE!r} of node "
-"""The start of the reason of an instance that is critical because its agent's session expired."""
 BY_AGENT: Final = "agent:"
 """The prefix of ``Check.registered_from`` for a check that runs on an agent. See ``by_agent``."""
 ORIGIN_HEADER: Final = "waypost-check-origin"
