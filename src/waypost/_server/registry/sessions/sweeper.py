@@ -26,7 +26,7 @@ _BYTES_PER_TICK: Final = 64 << 10
 _EVICTIONS_PER_WRITE: Final = 256
 """The limit keeps log entries small."""
 
-_Claims = dict[tuple[str, int], tuple[int, InstanceKey, str]]
+_Registrations = dict[tuple[str, int], tuple[int, InstanceKey, str]]
 """The time, the instance and the session of the latest registration of some addresses."""
 
 
@@ -38,13 +38,13 @@ class Sweeper:
         self._pass: Iterator[int] | None = None
         """The running pass, which yields the size of each record that it reads."""
         self._due_ms = 0
-        self._claims: _Claims = {}
+        self._latest: _Registrations = {}
         self._searched: Revision = 0
-        """The revision up to which ``_claims`` covers the history."""
+        """The revision up to which ``_latest`` covers the history."""
 
     def stop(self) -> None:
         """Forget the running pass, because this node does not lead, or its catalog was replaced."""
-        self._pass, self._due_ms, self._claims = None, 0, {}
+        self._pass, self._due_ms, self._latest = None, 0, {}
 
     def tick(self, catalog: Catalog, now_ms: int, serving_ms: int) -> None:
         """Do some of the work. ``serving_ms`` is the time for which the node has had a quorum."""
@@ -95,40 +95,40 @@ class Sweeper:
             yield _BYTES_PER_TICK
 
     def _has_lost_address(self, record: Record, heard_ms: int) -> bool:
-        claim = self._claims.get((record.instance.host, record.instance.port))
-        if claim is None or record.instance.port == NO_PORT:
+        registration = self._latest.get((record.instance.host, record.instance.port))
+        if registration is None or record.instance.port == NO_PORT:
             return False
-        at_ms, key, session = claim
+        at_ms, key, session = registration
         is_own = key == key_of(record) or (session != "" and session == record.session)
         return at_ms > max(heard_ms, 0) and not is_own
 
     def _search_history(
         self, catalog: Catalog, keys: list[InstanceKey], returned_ms: int
     ) -> Iterator[int]:
-        """Update ``_claims`` for the addresses of some silent instances."""
-        claims: _Claims = {}
+        """Update ``_latest`` for the addresses of some silent instances."""
+        latest: _Registrations = {}
         new_since_ms: list[int] = []
         for key in keys:
             record = yield from _read(catalog, key)
             if record is not None and record.silence is not None:
                 address = record.instance.host, record.instance.port
-                claims[address] = self._claims.get(address, (0, key, ""))
-                if address not in self._claims:
+                latest[address] = self._latest.get(address, (0, key, ""))
+                if address not in self._latest:
                     new_since_ms.append(_owned_ms(record, record.silence, returned_ms))
         history, after = catalog.history, self._searched
         if new_since_ms:
             before = history.revision_before(min(new_since_ms))
-            after = min(after, before) if self._claims else before
-        self._claims, self._searched = claims, history.revision
-        for entry in history.entries(after) if claims else ():
+            after = min(after, before) if self._latest else before
+        self._latest, self._searched = latest, history.revision
+        for entry in history.entries(after) if latest else ():
             for _, kind, _, row in entry.changes:
                 instance = (other := unpack(row)).instance
                 # An id that moves to another address gets an incarnation of at least this revision.
                 is_new = kind == "up" or (
                     kind == "changed" and instance.incarnation >= entry.revision
                 )
-                if is_new and not other.suspect and (instance.host, instance.port) in claims:
-                    claims[instance.host, instance.port] = entry.at_ms, key_of(other), other.session
+                if is_new and not other.suspect and (instance.host, instance.port) in latest:
+                    latest[instance.host, instance.port] = entry.at_ms, key_of(other), other.session
                 yield len(row)
 
 
