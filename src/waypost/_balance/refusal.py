@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from waypost.errors import with_cause
-from waypost.model import Record, ServiceName
+from waypost.model import Record, ServiceName, is_drained
 
 
 def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0) -> str:
@@ -46,5 +46,4 @@ def why_unfit(record: Record) -> str:
 
 
 def _kind(record: Record) -> str:
-    is_drained = record.health == "draining" or record.instance.weight == 0
-    return "drained" if is_drained else record.health
+    return "drained" if is_drained(record) else record.health

@@ -26,7 +26,7 @@ import msgspec
 from waypost._protocol.preference import REJECTED, SHARED, shares_among, tier_of
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed
-from waypost.model import Health, Record, Role, is_resolvable
+from waypost.model import Health, Record, Role, is_drained, is_resolvable
 
 HEAVIEST: Final = 255
 """The equivalent weight of the instance that receives the most calls.
@@ -46,20 +46,14 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     health: Health
     contact: int
     weight: float
+    is_resolvable: bool = True
+    is_drained: bool = False
     fails_check: bool = False
     """Whether a suspect instance has a silent health check, which Consul shows as failed."""
 
     @property
     def is_suspect(self) -> bool:
         return self.contact != _HEALTHY
-
-    @property
-    def is_draining(self) -> bool:
-        return self.health == "draining" or self.weight == 0
-
-    @property
-    def is_usable(self) -> bool:
-        return self.health in ("passing", "warning") and self.weight != 0
 
 
 def candidate_of(record: Record) -> Candidate:
@@ -68,7 +62,15 @@ def candidate_of(record: Record) -> Candidate:
         contact = _UNCONFIRMED if is_unconfirmed(record) else _SUSPECT
     fails_check = record.silence is not None and record.silence.is_of_checks
     weight = 1.0 if instance.weight is None else instance.weight
-    return Candidate(instance.version, record.health, contact, weight, fails_check)
+    return Candidate(
+        instance.version,
+        record.health,
+        contact,
+        weight,
+        is_resolvable(record),
+        is_drained(record),
+        fails_check,
+    )
 
 
 class Offer(msgspec.Struct, frozen=True, gc=False):
@@ -127,9 +129,9 @@ class Offers(dict[Candidate, Offer]):
         """Take instances into account. A mapping has the positive number of each candidate."""
         for each, count in Counter(candidates).items():
             rank = self._rank(each.version, each.contact)
-            if not each.is_draining:
+            if not each.is_drained:
                 self._best_tier = min(self._best_tier, rank[1])
-            if each.is_usable:
+            if each.is_resolvable:
                 self._best = min(self._best, rank)
                 weights = self._usable[each.version, each.contact]
                 weights.count += count
@@ -147,14 +149,14 @@ class Offers(dict[Candidate, Offer]):
 
     def role_of(self, each: Candidate) -> Role:
         """Return only the role, which needs no weights and is not cached."""
-        if not each.is_usable:
+        if not each.is_resolvable:
             return "down"
         return "serving" if self._serves(each.version, each.contact) else "spare"
 
     def __missing__(self, each: Candidate) -> Offer:
         role = self.role_of(each)
         tier_in_use = self._best[1] if self._usable else self._best_tier
-        is_listed = not each.is_draining and tier_of(self._rule, each.version) <= tier_in_use
+        is_listed = not each.is_drained and tier_of(self._rule, each.version) <= tier_in_use
         if role == "spare" and not each.fails_check:
             is_listed = False
         is_serving = role == "serving" and each.version in self._serving

@@ -40,7 +40,7 @@ class Roles:
     def put(self, instance_id: InstanceId, record: Record | None) -> None:
         """Add or replace an instance, or remove it if ``record`` is None."""
         before = self._group_of.pop(instance_id, None)
-        if record is not None and (each := candidate_of(record)).is_usable:
+        if record is not None and (each := candidate_of(record)).is_resolvable:
             group = self._group_of[instance_id] = _group(each.version, each.contact)
             self._is_regrouped |= group not in self.groups
             self.groups[group] = self.groups.get(group, 0) + 1

@@ -388,6 +388,11 @@ def is_resolvable(record: Record) -> bool:
     return record.health in ("passing", "warning") and record.instance.weight != 0
 
 
+def is_drained(record: Record) -> bool:
+    """Return True if a provider or an operator has taken an instance out of use."""
+    return record.health == "draining" or record.instance.weight == 0
+
+
 def validate_service(name: str) -> ServiceName:
     """Return the canonical form of a service name, or raise ``Invalid`` if it is malformed."""
     service = valid_services.get(name)

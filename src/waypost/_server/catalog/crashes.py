@@ -15,17 +15,12 @@ from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog, Crash
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.tenants import in_turns
-from waypost.model import InstanceKey, Record, is_lane, is_pickable
+from waypost.model import InstanceKey, Record, is_drained, is_lane, is_pickable
 
 CRASH_MS: Final = 24 * 3_600_000
 """How long a crash is reported. A day outlasts a night, and retired services still disappear."""
 CRASHES_MAX: Final = 300
 """The maximum number of crashed services, which all fit into the per-service metrics."""
-
-
-def is_drained(record: Record) -> bool:
-    """Return True if a provider or an operator has taken an instance out of use."""
-    return record.health == "draining" or record.instance.weight == 0
 
 
 def note_removal(catalog: Catalog, last: Record) -> None:

@@ -72,10 +72,10 @@ class Lookup(msgspec.Struct, frozen=True):
             async for record, entry in cooperatively(await self._entries(site, view)):
                 if not (json := encoded(entry)) and not _lacks_only_health(entry, test):
                     continue
-                candidate = candidate_of(record)
+                weighted = record
                 if (weight := weights.get((record.site, record.instance.id))) is not None:
-                    candidate = replace(candidate, weight=weight)
-                candidates.append(candidate)
+                    weighted = replace(record, instance=replace(record.instance, weight=weight))
+                candidates.append(candidate_of(weighted))
                 selected.append(_Selected(view, pack(record), json, record.suspect, weight))
         offers = await in_slices(offers_for(rule, candidates))
         for view in views:

@@ -325,7 +325,7 @@ class HostList:
         self._report_size()
 
     def _encode(self, record: Record, offer: Offer) -> _EncodedHost | None:
-        if (candidate := candidate_of(record)).is_draining:
+        if (candidate := candidate_of(record)).is_drained:
             return None
         host = host_of(self.name, record)
         if offer.role == "serving" and not host.healthy:

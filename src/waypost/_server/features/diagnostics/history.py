@@ -19,14 +19,13 @@ from waypost._protocol.diagnostics import (
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing import RoutingRule, event_of, rollout_text, split_of
 from waypost._protocol.wire import Inspect
-from waypost._server.catalog.crashes import is_drained
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.routing import RuleHistory
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, TooOld
-from waypost.model import ChangeKind, InstanceId, Record, ServiceName
+from waypost.model import ChangeKind, InstanceId, Record, ServiceName, is_drained
 
 NOW_MS: Final = 1 << 53
 """A sentinel timestamp that means "now", independent of any clock."""

@@ -15,7 +15,6 @@ from waypost._protocol.health_checks import MAINTENANCES
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.traffic import sources_text
-from waypost._server.catalog.crashes import is_drained
 from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
@@ -27,7 +26,15 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import NAMES_MAX, Shows, listed
 from waypost._server.runtime.scheduler import scheduler
 from waypost._server.transport.fd_limits import files_max
-from waypost.model import Record, Revision, ServiceName, is_lane, is_pickable, is_resolvable
+from waypost.model import (
+    Record,
+    Revision,
+    ServiceName,
+    is_drained,
+    is_lane,
+    is_pickable,
+    is_resolvable,
+)
 
 WINDOW_NS: Final = 15 * 60 * 1_000_000_000
 """How long elections, evictions and slow syncs are counted.

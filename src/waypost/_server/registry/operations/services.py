@@ -29,7 +29,6 @@ from waypost._protocol.commands import (
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import split_host_port
-from waypost._protocol.offers import candidate_of
 from waypost._protocol.overrides import refuse_undrain_in_maintenance
 from waypost._protocol.wire import (
     ClusterRequest,
@@ -85,6 +84,7 @@ from waypost.model import (
     Health,
     Instance,
     Revision,
+    is_resolvable,
     validate_instance,
     validate_why,
 )
@@ -351,7 +351,7 @@ class NodeRegistry:
         entries = filter(None, (each.services.by_name.get(service) for each in catalogs))
         # Decoding a large service for each of its stopping instances would block the loop.
         return any(
-            len(entry) > ITEMS_MAX or any(candidate_of(entry[key]).is_usable for key in entry)
+            len(entry) > ITEMS_MAX or any(is_resolvable(entry[key]) for key in entry)
             for entry in entries
         )
 
