@@ -39,6 +39,8 @@ _ROTATION_CALLS: Final = 96
 """The fewest calls between two rotations, so that 1% of the calls open a connection."""
 _ROTATION_NS: Final = 1_000_000_000
 """The shortest time between two rotations, which limits the unused connections that they leave."""
+_OVERLOADED: Final = 0.1
+"""The load weight at which another instance joins the set. Higher weights occur by chance."""
 _DELAYED: Final = 1.5
 """How many times as long as usual a call must take to count as delayed by its handshake.
 
@@ -142,11 +144,11 @@ class WorkingSet:
 
 
 def _count_members(endpoints: Sequence[TrackedEndpoint], size: float) -> int:
-    """Return how many instances fill a set. One with a reduced load weight counts as a fraction."""
+    """Return how many instances fill a set. Those that are overloaded do not count."""
     missing = max(size, SIZE_MIN)
     if missing < len(endpoints):
         for count, endpoint in enumerate(endpoints, start=1):
-            if (missing := missing - endpoint.load_weight) < 0.5:
+            if (missing := missing - (endpoint.load_weight > _OVERLOADED)) < 0.5:
                 return count
     return len(endpoints)
 

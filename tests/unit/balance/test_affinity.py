@@ -199,9 +199,9 @@ def test_popular_key_spills_only_from_a_busy_consumer(gap_ns: int, spills: bool)
 
 @pytest.mark.parametrize("key", [None, "", b""])
 def test_calls_without_a_key_are_balanced_normally(key: object) -> None:
-    consumer = Consumer(replicas(4))
+    consumer = Consumer(replicas(3))
 
-    assert len({consumer.call(key) for _ in range(50)}) == 4
+    assert len({consumer.call(key) for _ in range(50)}) == 3
 
 
 def test_pick_by_key_reports_no_comparison() -> None:

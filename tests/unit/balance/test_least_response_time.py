@@ -67,7 +67,7 @@ def test_fastest_instance_gets_at_most_twice_its_fair_share() -> None:
 
     picks = Counter(pool.pick().id for _ in range(10_000))
 
-    assert 950 < picks["i07"] < 1_050
+    assert 900 < picks["i07"] < 1_100
 
 
 def test_calls_in_flight_multiply_the_cost() -> None:

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.balancing import simulation
-from benchmarks.balancing.__main__ import p99_ms, rejected_percent
+from benchmarks.balancing.__main__ import SETTINGS, SHEDDING, p99_ms, rejected_percent
 from waypost._balance.load_weights import LIGHTEST, LoadWeights
 from waypost.model import LoadReport
 
@@ -67,8 +67,8 @@ def test_reduced_weights_stay_between_minimum_and_one(
 def test_p99_on_unequal_servers_beats_least_request_fivefold(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(simulation, "MEASURED_S", 5.0)
     setting = "20 unequal, load 0.7"
+    monkeypatch.setitem(SETTINGS, setting, SETTINGS[setting]._replace(measured_s=5))
 
     assert p99_ms(setting, "ours", 0) < 0.2 * p99_ms(setting, "least request", 0)
 
@@ -78,6 +78,6 @@ def test_few_calls_are_rejected_by_shedding_servers(
     monkeypatch: pytest.MonkeyPatch, setting: str, percent: float
 ) -> None:
     monkeypatch.setattr(simulation, "WARM_UP_S", 3.0)
-    monkeypatch.setattr(simulation, "MEASURED_S", 2.0)
+    monkeypatch.setitem(SHEDDING, setting, SHEDDING[setting]._replace(measured_s=2))
 
     assert rejected_percent(setting, "ours", 0) < percent

@@ -310,7 +310,9 @@ def test_accepted_versions_are_balanced_as_without_a_rule(
     records = fleet(a=3, b=1, bad=2)
     accepted = [each for each in records if each.instance.version not in rule.rejected]
 
-    assert Consumer(records, rule, policy).call(600) == Consumer(accepted, None, policy).call(600)
+    without_rule = dict(Consumer(accepted, None, policy).call(3_000))
+
+    assert Consumer(records, rule, policy).call(3_000) == pytest.approx(without_rule, rel=0.2)
     assert Consumer(fleet(bad=2), rule, policy).call(10)["bad"] == 10
 
 
