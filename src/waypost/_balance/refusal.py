@@ -2,9 +2,13 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import Final
 
 from waypost.errors import with_cause
 from waypost.model import Record, ServiceName, is_drained
+
+WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
+"""The ``why`` of a suspect instance that the consumer no longer calls."""
 
 
 def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0) -> str:
@@ -32,10 +36,12 @@ def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0)
     worst = next(record for record in records if _kind(record) != "drained")
     example = f"Instance {worst.instance.id!r} is {worst.health}"
     reason = f" {with_cause(example, worst.why)}" if worst.why else ""
-    return (
-        f"No instance of {service} is healthy ({counts}).{reason} Fix the failing health checks, "
-        "or wait for an instance to recover."
+    fix = (
+        "Check that its provider is running and can reach the registry."
+        if worst.why == WHY_DROPPED
+        else "Fix the failing health checks, or wait for an instance to recover."
     )
+    return f"No instance of {service} is healthy ({counts}).{reason} {fix}"
 
 
 def why_unfit(record: Record) -> str:

@@ -430,12 +430,15 @@ class LiveService:
         outcome: Outcome | None = "failed_after_sending" if is_failure else None
         elapsed_ns = self.end(started, outcome, status, has_response=status == EXCEPTION)
         if status == RESET:
-            self.note_failed_connection(started.endpoint)
+            is_reset = not isinstance(error, ConnectionRefusedError)
+            self.note_failed_connection(started.endpoint, is_reset=is_reset)
         if is_failure or elapsed_ns >= PATIENCE_S * 1e9:
             self.count_failed_call()
 
-    def note_failed_connection(self, endpoint: TrackedEndpoint) -> None:
+    def note_failed_connection(self, endpoint: TrackedEndpoint, *, is_reset: bool = False) -> None:
         """Record that a connection could not be opened, or has broken without a response."""
+        if is_reset and not endpoint.is_out:
+            return  # A live server also causes a single reset, when it closes an idle connection.
         record = endpoint.record
         note = partial(self.live_view.suspects.note_failure, record)
         with suppress(Unavailable):  # The client may be closed.

@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._balance.refusal import WHY_DROPPED
 from waypost._client.host_names import HostNames, connect_to_any
 from waypost._client.view import View
 from waypost._protocol.unconfirmed import is_unconfirmed
@@ -38,7 +39,6 @@ SKIP_S: Final = 30.0
 """How long a suspect is avoided after timeouts. It is not dropped, because it may only be slow."""
 LOST_S: Final = 3_600.0
 """How long the instances that the registry has lost stay in use. It is the default hold time."""
-_WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
 _LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, socket.EAI_AGAIN)
 """The errors that say nothing about the instance."""
 
@@ -107,7 +107,7 @@ class Suspects:
             elif record.suspect and _heard_ms(record) <= failed_ms + MARGIN_MS:
                 self.dropped[target] = max(self._failed_ms.pop(target), _heard_ms(record))
                 name = record.instance.service
-                log.warning("Instance %s/%s was dropped because %s.", name, target[0], _WHY_DROPPED)
+                log.warning("Instance %s/%s was dropped because %s.", name, target[0], WHY_DROPPED)
         suspects = {target for target, record in records.items() if record.suspect}
         suspects -= self.dropped.keys()
         self._skipped = {each: end for each, end in self._skipped.items() if each in suspects}
@@ -170,7 +170,7 @@ def _is_heard(record: Record, since_ms: int) -> bool:
 
 
 def _failed(record: Record) -> Record:
-    return replace(record, health="critical", suspect=True, why=_WHY_DROPPED)
+    return replace(record, health="critical", suspect=True, why=WHY_DROPPED)
 
 
 async def _fails(instance: Instance, names: HostNames) -> bool:

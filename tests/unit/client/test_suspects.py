@@ -92,7 +92,7 @@ async def test_quiet_consumer_drops_a_suspect_until_it_is_heard(
 
     async with open_port():
         await asyncio.sleep(60)
-        with pytest.raises(waypost.NoInstance, match="could not reach it"):
+        with pytest.raises(waypost.NoInstance, match=r"not reach it\. Check that its provider"):
             harness.orders.pick()
 
         await harness.publish(silent() if is_silent_again else HEARD)
@@ -114,7 +114,7 @@ async def test_earlier_failure_counts_unless_the_provider_was_heard_since(
 
 
 @pytest.mark.parametrize("skew_s", [-600, 600])
-async def test_broken_connection_drops_a_suspect_at_once(harness: Harness, skew_s: int) -> None:
+async def test_second_reset_in_a_row_drops_a_suspect(harness: Harness, skew_s: int) -> None:
     transport = AsyncTransport(waypost.Balancer(harness.client))
     async with open_port() as requests, httpx.AsyncClient(transport=transport) as http:
         await harness.publish(silent(skew_s))
@@ -123,7 +123,18 @@ async def test_broken_connection_drops_a_suspect_at_once(harness: Harness, skew_
             with pytest.raises(httpx.TransportError):
                 await http.get("http://orders/")
 
-        assert len(requests) == 1
+        assert len(requests) == 2
+        assert not harness.orders.instances
+
+
+async def test_single_resets_keep_a_suspect(harness: Harness) -> None:
+    async with open_port():
+        await harness.publish(silent())
+        for _ in range(3):
+            await harness.fail(ConnectionResetError)
+            await asyncio.sleep(TESTED_S)
+            async with harness.orders.call():
+                assert harness.orders.instances
 
 
 async def test_timeouts_avoid_a_suspect_only_for_a_while(harness: Harness) -> None:
@@ -174,7 +185,7 @@ async def test_list_outlasts_a_blank_registry(
         assert (harness.orders.records, harness.orders.pick().id) == ((), "o-1")
 
         if end == "failure":
-            await harness.fail(ConnectionResetError)
+            await harness.fail(ConnectionRefusedError)
         elif end == "time":
             await asyncio.sleep(suspects.LOST_S)
         else:

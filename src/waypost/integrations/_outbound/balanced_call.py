@@ -391,10 +391,11 @@ class BalancedCall(ABC, Generic[_R]):
         # A reset may only mean that the server closed an idle keep-alive connection. If there is no
         # other instance, retry the same instance on a new connection.
         is_reset = outcome == "failed_after_sending" and not (is_timeout or self.is_response(error))
-        may_repeat = is_reset and len(self.tried) == 1 and not started.endpoint.record.suspect
+        is_dropped = started.endpoint.record.suspect and started.endpoint.is_out
+        may_repeat = is_reset and len(self.tried) == 1 and not is_dropped
         same = started.endpoint if may_repeat else None
         if is_reset or (outcome == "failed_before_sending" and not self.is_pool_full(error)):
-            started.service.note_failed_connection(started.endpoint)
+            started.service.note_failed_connection(started.endpoint, is_reset=is_reset)
         if is_timeout:
             self.note_failure(started, "overdue")
         elif outcome != "failed_before_sending":
