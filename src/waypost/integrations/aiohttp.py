@@ -25,8 +25,9 @@ from waypost._balance import Outcome, TrackedEndpoint
 from waypost._client.lanes import mark_of
 from waypost._protocol.addresses import Address
 from waypost._protocol.baggage import BAGGAGE_HEADER
+from waypost._protocol.destinations import Destination, destination_of
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
-from waypost._protocol.schemes import TLS_SCHEMES, declares_tls
+from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._options import HookOptions
 from waypost.integrations._outbound.aiohttp_connections import Attempt, attempts
@@ -41,7 +42,7 @@ from waypost.integrations._outbound.call_request import CallRequest, HeaderItems
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.open_websocket import follow_aiohttp, is_websocket
 from waypost.integrations._outbound.route import Route
-from waypost.integrations._outbound.tls import with_scheme
+from waypost.integrations._outbound.tls import as_called, with_scheme
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -164,8 +165,10 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     ) -> None:
         url = request.url
         self._request, self._handler, self._url = request, handler, url
+        self._host = request.headers.get("Host", "")
         if request.proxy is not None:
             request.update_proxy(None, None, None)
+        self._tls_name = request.server_hostname
         self.needs_tls = url.scheme in TLS_SCHEMES
         is_idempotent = isinstance(request.body, _WHOLE_BODIES) and (
             request.method in IDEMPOTENT_METHODS
@@ -195,12 +198,12 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             request.headers = request.headers.copy()
         instance = endpoint.record.instance
         url = self._url
-        scheme = "https" if declares_tls(instance) else url.scheme
-        request.url, request.headers[TARGET_HEADER] = _at(
-            scheme, instance.service, instance.host, instance.port, url.raw_path_qs
-        )
-        if self.needs_tls or scheme == "https":
-            request.server_hostname = request.server_hostname or url.raw_host
+        to = destination_of(instance, url.raw_host or "", url.explicit_port, self.needs_tls)
+        request.url = _at(url.scheme, to, url.raw_path_qs)
+        request.headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
+        renames = to.is_renamed and self._host == url.host_port_subcomponent
+        request.headers["Host"] = to.authority if renames else self._host
+        request.server_hostname = (self._tls_name or to.name) if to.uses_tls else None
         pool = self.route.service.pool
         attempt = Attempt(request, pool, endpoint, self.connect_s, self.note_total)
         try:
@@ -209,12 +212,17 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             attempt.note_lost()
             raise
         finally:
-            request.url = url
+            # An outer middleware may send the request again.
+            request.url, request.server_hostname = url, self._tls_name
+            request.headers["Host"] = self._host
             attempts.pop(request, None)
         if "Transfer-Encoding" in response.headers:
             attempt.note_chunks(response)
-        if self.needs_tls and "Location" in response.headers:
-            _keep_tls(response, url.raw_host or "")
+        if location := response.headers.get("Location"):
+            if to.is_renamed:
+                _set_location(response, as_called(location, to, str(url)))
+            elif self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
+                _set_location(response, with_scheme(location, url.raw_host or "", "https"))
         if self.is_idempotent and not response.content.is_eof():
             await _read_ahead(response)
         return response
@@ -281,13 +289,11 @@ def _end(content: aiohttp.StreamReader, body: OpenBody) -> None:
         body.close()
 
 
-def _keep_tls(response: Any, host: str) -> None:
-    """Prevent a redirect within the service from downgrading an https:// call."""
-    if 300 <= response.status < 400:
-        read_only, headers = response.headers.__class__, response.headers.copy()
-        headers["Location"] = with_scheme(headers["Location"], host, "https")
-        response.__class__ = _with_writable_headers(response.__class__)
-        response.headers = read_only(headers)
+def _set_location(response: Any, location: str) -> None:
+    read_only, headers = response.headers.__class__, response.headers.copy()
+    headers["Location"] = location
+    response.__class__ = _with_writable_headers(response.__class__)
+    response.headers = read_only(headers)
 
 
 @cache
@@ -297,10 +303,10 @@ def _with_writable_headers(kind: type) -> type:
 
 
 @lru_cache(1_024)
-def _at(scheme: str, service: str, host: str, port: int, path: str) -> tuple[URL, str]:
-    """Return the URL and the target of a request to an instance."""
-    url = URL(f"{scheme}://{Address(host, port)}{path}", encoded=True)
-    return url, target_of(service, host, port)
+def _at(scheme: str, to: Destination, path: str) -> URL:
+    """Return the URL of a request to an instance."""
+    scheme = "https" if to.uses_tls else scheme
+    return URL(f"{scheme}://{Address(to.host, to.port)}{path}", encoded=True)
 
 
 async def _read_ahead(response: ClientResponse) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypedDict, Unpack
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import requests
 from requests.adapters import HTTPAdapter
@@ -20,17 +20,16 @@ from urllib3 import Retry, exceptions
 from waypost._balance import TrackedEndpoint
 from waypost._client.lanes import mark_of
 from waypost._protocol.baggage import BAGGAGE_HEADER
-from waypost._protocol.schemes import declares_tls
+from waypost._protocol.destinations import Destination
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.call_request import text_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
-from waypost.integrations._outbound.tls import with_scheme
+from waypost.integrations._outbound.tls import as_called, with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
 from waypost.integrations._outbound.urllib3_connections import use_instance_connections
 from waypost.integrations._outbound.urllib3_retry import run_with_retry
-from waypost.model import Instance
 
 __all__ = ["Adapter", "AdapterOptions"]
 
@@ -81,7 +80,7 @@ class Adapter(HTTPAdapter):
             **options: The keyword arguments of ``HTTPAdapter.init_poolmanager``.
         """
         super().init_poolmanager(*arguments, **options)
-        self._pools = InstancePools(lambda instance: _InstanceAdapter(instance, self))
+        self._pools = InstancePools(lambda _, to: _InstanceAdapter(to, self))
 
     def send(
         self,
@@ -120,13 +119,14 @@ class Adapter(HTTPAdapter):
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         has_own_host = "Host" in request.headers
         request.headers.setdefault("Host", host_header(host, port, url.scheme))
-        target = f"{url.path}?{url.query}"
         sent = request
         if mark is not None:  # Don't let a redirect or another thread see the mark.
             sent = request.copy()
             sent.headers.pop(BAGGAGE_HEADER, None)
             sent.headers.update({BAGGAGE_HEADER: mark.baggage} if mark.baggage else {})
-        new_call = partial(_RequestsCall, self._router, self._pools, route, sent, target, options)
+        new_call = partial(
+            _RequestsCall, self._router, self._pools, route, sent, url, has_own_host, options
+        )
         try:
             with mark or nullcontext():
                 response = run_with_retry(
@@ -150,13 +150,13 @@ class Adapter(HTTPAdapter):
 class _InstanceAdapter(HTTPAdapter):
     """The adapter for one instance. It calls the hooks of ``like``, which may be a subclass."""
 
-    def __init__(self, instance: Instance, like: HTTPAdapter) -> None:
+    def __init__(self, destination: Destination, like: HTTPAdapter) -> None:
         super().__init__()
         self._like = like
         self.poolmanager.connection_pool_kw = like.poolmanager.connection_pool_kw
         use_instance_connections(self.poolmanager)
-        self._address = {"host": instance.host, "port": instance.port}
-        self._declares_tls = declares_tls(instance)
+        self._address = {"host": destination.host, "port": destination.port}
+        self.destination = destination
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
         # requests turns verification off if the URL's scheme is http, so pass the pool's scheme.
@@ -167,12 +167,14 @@ class _InstanceAdapter(HTTPAdapter):
 
     def build_response(self, req: Any, resp: Any) -> requests.Response:
         response = self._like.build_response(req, resp)
+        if self.destination.is_renamed and (location := response.headers.get("location")):
+            response.headers["location"] = as_called(location, self.destination, str(req.url))
         if response.is_redirect:
             # Keep the caller's scheme. That prevents a downgrade of an https:// call, and lets an
             # http:// call continue in a session that has the adapter mounted only for http://.
             url, headers = urlsplit(str(req.url)), response.headers
             host = url.hostname or ""
-            if self._declares_tls or url.scheme == "https":
+            if self.destination.uses_tls:
                 headers["location"] = with_scheme(headers["location"], host, url.scheme)
         return response
 
@@ -180,8 +182,8 @@ class _InstanceAdapter(HTTPAdapter):
         self, request: Any, verify: Any, cert: Any = None
     ) -> Any:
         where, more = self._like.build_connection_pool_key_attributes(request, verify, cert)
-        if self._declares_tls or where["scheme"] == "https":
-            where["scheme"], more["server_hostname"] = "https", where["host"]
+        if self.destination.uses_tls:
+            where["scheme"], more["server_hostname"] = "https", self.destination.name
         return where | self._address, more
 
 
@@ -194,11 +196,14 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         pools: InstancePools[_InstanceAdapter],
         route: Route,
         request: requests.PreparedRequest,
-        target: str,
+        url: SplitResult,
+        has_own_host: bool,
         options: Mapping[str, Any],
     ) -> None:
         self._pools, self._request, self._options = pools, request, options
-        self.needs_tls = (request.url or "").startswith("https:")
+        self.needs_tls = url.scheme == "https"
+        self._called = url.hostname or "", url.port, self.needs_tls
+        self._has_own_host, target = has_own_host, f"{url.path}?{url.query}"
         super().__init__(router, route, request.method or "", target, request.headers, request.body)
 
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> requests.Response:
@@ -206,7 +211,11 @@ class _RequestsCall(Urllib3Call[requests.Response]):
             **self._options,
             "timeout": self.prepare(endpoint.record.instance, self._options["timeout"], limit_s),
         }
-        response = self._pools.of(self.route.service, endpoint).send(self._request, **options)
+        pool, request = self._pools.of(self.route.service, endpoint, *self._called), self._request
+        if pool.destination.is_renamed and not self._has_own_host:
+            request = request.copy()
+            request.headers["Host"] = pool.destination.authority
+        response = pool.send(request, **options)
         if not options["stream"]:
             _ = response.content  # Read the body now, so that truncation counts as a failure.
         return response

@@ -18,14 +18,14 @@ from urllib3.poolmanager import PoolKey
 
 from waypost._balance import TrackedEndpoint
 from waypost._client.lanes import mark_of
-from waypost._protocol.schemes import declares_tls
+from waypost._protocol.destinations import Destination
 from waypost.integrations._options import check_options
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.call_request import baggage_in, text_of, with_baggage
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
-from waypost.integrations._outbound.tls import with_scheme
+from waypost.integrations._outbound.tls import as_called, with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
 from waypost.integrations._outbound.urllib3_connections import use_instance_connections
 from waypost.integrations._outbound.urllib3_retry import run_with_retry
@@ -44,7 +44,7 @@ class PoolManagerOptions(TypedDict, total=False):
         timeout: The timeout for each attempt.
         retries: Repeats a whole balanced call, including its attempts on other instances.
         maxsize: The maximum number of connections to keep for each instance.
-        server_hostname: The name to verify certificates against. Defaults to the service name.
+        server_hostname: The name to verify certificates against, for all instances.
     """
 
     num_pools: int
@@ -101,9 +101,7 @@ class PoolManager(urllib3.PoolManager):
         )
         super().__init__(**options)
         self._router = router_of(balancer)
-        self._instance_pools = InstancePools(lambda _: dict[object, HTTPConnectionPool]())
-        """The connection pools of each instance, keyed by URL scheme."""
-        self._options = options
+        self._instance_pools = InstancePools(lambda _, to: (_pool_for(to, options), to))
 
     def connection_from_host(
         self,
@@ -130,14 +128,19 @@ class PoolManager(urllib3.PoolManager):
         # Drop the pools of removed instances. urllib3 closes their connections on garbage
         # collection.
         self._instance_pools.take_unused()
-        return _ServicePool(
-            self, self._router, self._instance_pools, self._options, route, scheme, host, port
-        )
+        return _ServicePool(self, self._router, self._instance_pools, route, scheme, host, port)
 
     def clear(self) -> None:
         """Discard all connection pools, including those of instances."""
         super().clear()
         self._instance_pools.take_all()
+
+
+def _pool_for(to: Destination, options: PoolManagerOptions) -> HTTPConnectionPool:
+    plain = urllib3.PoolManager(**options)
+    use_instance_connections(plain)
+    plain.connection_pool_kw.setdefault("server_hostname", to.name)
+    return plain.connection_from_host(to.host, to.port, "https" if to.uses_tls else "http")
 
 
 class _ServicePool(HTTPConnectionPool):
@@ -150,14 +153,13 @@ class _ServicePool(HTTPConnectionPool):
         self,
         manager: PoolManager,
         router: CallRouter,
-        instance_pools: InstancePools[dict[object, HTTPConnectionPool]],
-        options: PoolManagerOptions,
+        instance_pools: InstancePools[tuple[HTTPConnectionPool, Destination]],
         route: Route,
         scheme: str | None,
         host: str,
         port: int | None,
     ) -> None:
-        self.router, self.instance_pools, self.options = router, instance_pools, options
+        self.router, self.instance_pools = router, instance_pools
         self.manager, self.route, self.headers = manager, route, manager.headers
         self.scheme, self.host, self.port, self.pool = scheme or "http", host, port, None
 
@@ -165,7 +167,8 @@ class _ServicePool(HTTPConnectionPool):
         defaults = self.manager.connection_pool_kw
         retries = Retry.from_int(options.pop("retries", None), default=defaults.get("retries"))
         headers: Any = options.get("headers") or ()
-        if "host" not in map(str.lower, headers):
+        has_own_host = "host" in map(str.lower, headers)
+        if not has_own_host:
             options["headers"] = headers = (
                 urllib3.HTTPHeaderDict(headers) if headers else dict[str, str]()
             )
@@ -181,7 +184,7 @@ class _ServicePool(HTTPConnectionPool):
                 (text_of(name), text_of(value))
                 for name, value in with_baggage(headers.items(), mark.baggage)
             )
-        new_call = partial(_PoolCall, self, route, method, url, timeout, options)
+        new_call = partial(_PoolCall, self, route, method, url, timeout, has_own_host, options)
         with mark or nullcontext():
             response = run_with_retry(new_call, retries, method, url, options.get("body"))
         if self.scheme == "https" and (location := response.get_redirect_location()):
@@ -199,27 +202,30 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         method: str,
         url: str,
         timeout: object,
+        has_own_host: bool,
         options: dict[str, Any],
     ) -> None:
         self._pool, self._method, self._url = pool, method, url
         self.needs_tls = pool.scheme == "https"
-        self._timeout, self._options = timeout, options
+        self._timeout, self._has_own_host, self._options = timeout, has_own_host, options
         super().__init__(pool.router, route, method, url, options["headers"], options.get("body"))
 
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> BaseHTTPResponse:
-        named, instance = self._pool, endpoint.record.instance
-        pools = named.instance_pools.of(self.route.service, endpoint, named.host)
-        if (pool := pools.get(named.scheme)) is None:
-            scheme = "https" if declares_tls(instance) else named.scheme
-            plain = urllib3.PoolManager(**named.options)
-            use_instance_connections(plain)
-            plain.connection_pool_kw.setdefault("server_hostname", named.host)
-            pool = plain.connection_from_host(instance.host, instance.port, scheme)
-            pools[named.scheme] = pool
-        timeout = self.prepare(instance, self._timeout, limit_s)
-        return pool.urlopen(
-            self._method, self._url, retries=_NO_RETRY, timeout=timeout, **self._options
+        named, service, options = self._pool, self.route.service, self._options
+        pool, to = named.instance_pools.of(
+            service, endpoint, named.host, named.port, self.needs_tls
         )
+        if to.is_renamed and not self._has_own_host:
+            options = options | {"headers": options["headers"].copy()}
+            options["headers"]["Host"] = to.authority
+        timeout = self.prepare(endpoint.record.instance, self._timeout, limit_s)
+        response = pool.urlopen(
+            self._method, self._url, retries=_NO_RETRY, timeout=timeout, **options
+        )
+        if to.is_renamed and (location := response.headers.get("location")):
+            origin = f"http://{host_header(named.host, named.port, 'http')}"
+            response.headers["location"] = as_called(location, to, origin)
+        return response
 
     def discard(self, response: BaseHTTPResponse) -> None:
         response.close()

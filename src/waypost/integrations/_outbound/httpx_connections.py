@@ -10,7 +10,7 @@ from time import monotonic
 from typing import Any, Final
 
 from waypost._client.host_names import is_ip_address
-from waypost._protocol.schemes import declares_tls
+from waypost._protocol.destinations import Destination
 from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
@@ -38,19 +38,23 @@ class InstanceTransport:
     """A wrapper that applies the rule in ``reuse`` to the library's transport for one instance.
 
     Attributes:
+        destination: The instance's address and name.
         url_parts: The attributes of a URL that select the instance.
         target: The value of the ``TARGET_HEADER`` for the instance.
         needs_lookup: Whether the instance's host is a name.
     """
 
-    def __init__(self, module: Any, transport: Any, instance: Instance, http2: bool) -> None:
+    def __init__(
+        self, module: Any, transport: Any, instance: Instance, destination: Destination, http2: bool
+    ) -> None:
         self._transport, self._chunked_class = transport, as_stream_of(module, _ChunkedBody)
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
-        host, port = instance.host, instance.port
+        self.destination = destination
+        host, port = destination.host, destination.port
         self.url_parts = {"host": host, "raw_host": host.encode(), "port": port}
-        if declares_tls(instance):
+        if destination.uses_tls:
             self.url_parts["raw_scheme"] = b"https"
-        self.target = target_of(instance.service, host, port)
+        self.target = target_of(instance.service, host, instance.port)
         self.needs_lookup = not is_ip_address(host)
         self.reuse = reuse_of(host, port)
         self.chunks_ended_s = -_FOLLOWS_S

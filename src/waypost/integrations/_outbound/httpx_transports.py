@@ -50,7 +50,7 @@ from waypost.integrations._outbound.open_websocket import (
 )
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
-from waypost.integrations._outbound.tls import with_scheme
+from waypost.integrations._outbound.tls import as_called, with_scheme
 
 READ_AHEAD_BYTES: Final = 1 << 20
 """The maximum size of a response body that is read eagerly.
@@ -199,7 +199,7 @@ class _AnyTransport:
         self._direct = make(**direct)
         http2 = options.get("http2", False)
         self._pools = InstancePools[Any](
-            lambda instance: InstanceTransport(module, make(**direct), instance, http2)
+            lambda instance, to: InstanceTransport(module, make(**direct), instance, to, http2)
         )
         self._state = TransportState(self._library, self._router, self._pools)
 
@@ -332,8 +332,10 @@ class _HttpxCall(BalancedCall[Any]):
 
     def addressed(self, endpoint: TrackedEndpoint, limit_s: float) -> tuple[Any, Any]:
         """Return the instance's connection pool and a copy of the request for that instance."""
-        request, name = self.request, self._name
-        pool = self.transport.pools.of(self.route.service, endpoint, name)
+        request, service = self.request, self.route.service
+        pool = self.transport.pools.of(
+            service, endpoint, self._name, request.url.port, self.needs_tls
+        )
         timeout = dict(request.extensions.get("timeout", ()))
         if limit_s < inf:
             timeout = {phase: shorter(timeout.get(phase), limit_s) for phase in _TIMEOUT_PHASES}
@@ -351,8 +353,16 @@ class _HttpxCall(BalancedCall[Any]):
             sent.stream = self.transport.library.no_body
         sent.headers = headers = self.library.Headers(request.headers)
         headers[TARGET_HEADER] = pool.target
-        sent.extensions = {"sni_hostname": name, **request.extensions, "timeout": timeout}
+        to = pool.destination
+        if to.is_renamed and headers.get("host") == request.url.netloc.decode():
+            headers["host"] = to.authority
+        sent.extensions = {"sni_hostname": to.name, **request.extensions, "timeout": timeout}
         return pool, sent
+
+    def restore_name(self, pool: InstanceTransport, response: Any) -> None:
+        if location := response.headers.get("location"):
+            url = str(self.request.url)
+            response.headers["location"] = as_called(location, pool.destination, url)
 
     def reads_ahead(self, response: Any) -> bool:
         for name, value in response.headers.raw if self.is_idempotent else ():
@@ -371,6 +381,8 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         pool, sent = self.addressed(endpoint, limit_s)
         response = pool.handle_request(sent)
+        if pool.destination.is_renamed:
+            self.restore_name(pool, response)
         if not self.reads_ahead(response):
             return self.hand_over(pool, response, sent)
         stream = response.stream
@@ -390,6 +402,8 @@ class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
         if pool.needs_lookup:
             lookup_limit_s.set(self.lookup_s)
         response = await pool.handle_async_request(sent)
+        if pool.destination.is_renamed:
+            self.restore_name(pool, response)
         if not self.reads_ahead(response):
             return self.hand_over(pool, response, sent)
         stream = response.stream

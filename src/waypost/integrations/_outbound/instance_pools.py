@@ -2,7 +2,7 @@
 
 A pool is kept until its instance has been removed, or its service has been released, and the last
 call to that instance has ended.
-Pools are also keyed by host name, because a connection's certificate is verified for only one name.
+Pools are also keyed by destination, because a connection is verified for only one name.
 """
 
 import threading
@@ -12,7 +12,7 @@ from typing import Final, Generic, TypeVar
 
 from waypost._balance import TrackedEndpoint
 from waypost._client.service import LiveService
-from waypost._protocol.schemes import declares_tls
+from waypost._protocol.destinations import Destination, WantedPort, destination_of
 from waypost.model import Instance
 
 SWEEP_S: Final = 1.0
@@ -24,25 +24,34 @@ _P = TypeVar("_P")
 
 
 class InstancePools(Generic[_P]):
-    """A connection pool of type ``_P`` for each instance and host name."""
+    """A connection pool of type ``_P`` for each instance and destination."""
 
-    def __init__(self, make: Callable[[Instance], _P]) -> None:
+    def __init__(self, make: Callable[[Instance, Destination], _P]) -> None:
         self._make = make
-        self._pools: dict[tuple[LiveService, TrackedEndpoint, str, str, int, bool], _P] = {}
-        self._latest: dict[tuple[TrackedEndpoint, str], tuple[Instance, _P]] = {}
+        self._pools: dict[tuple[LiveService, TrackedEndpoint, Destination], _P] = {}
+        self._latest: dict[tuple[TrackedEndpoint, str, WantedPort, bool], tuple[Instance, _P]] = {}
         """The pool for each endpoint's current registration, which is cheaper to look up."""
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
 
-    def of(self, service: LiveService, endpoint: TrackedEndpoint, name: str = "") -> _P:
+    def of(
+        self,
+        service: LiveService,
+        endpoint: TrackedEndpoint,
+        name: str,
+        port: WantedPort,
+        needs_tls: bool,
+    ) -> _P:
+        """Return the pool for a call. The last arguments are those of ``destination_of``."""
         instance = endpoint.record.instance
-        latest = self._latest.get((endpoint, name))
+        latest = self._latest.get(call := (endpoint, name, port, needs_tls))
         if latest is not None and latest[0] is instance:
             return latest[1]
-        key = service, endpoint, name, instance.host, instance.port, declares_tls(instance)
+        destination = destination_of(instance, name, port, needs_tls)
+        key = service, endpoint, destination
         with self._lock:
-            pool = self._pools[key] if key in self._pools else self._make(instance)
-            self._pools[key], self._latest[endpoint, name] = pool, (instance, pool)
+            pool = self._pools[key] if key in self._pools else self._make(instance, destination)
+            self._pools[key], self._latest[call] = pool, (instance, pool)
         return pool
 
     def take_unused(self) -> Sequence[_P]:

@@ -231,4 +231,7 @@ def _must_look(route: Route) -> bool:
 
 
 def _has_port(route: Route, port: int) -> bool:
-    return any(record.instance.port == port for record in route.service.records)
+    return any(
+        port in (each.instance.port, *each.instance.ports.values())
+        for each in route.service.records
+    )

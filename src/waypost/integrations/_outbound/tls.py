@@ -1,7 +1,7 @@
 """The rules that decide when a call uses TLS.
 
-An attempt uses TLS if the URL requires it or the instance declares it. The certificate is always
-verified for the host in the URL, with the caller's own settings.
+An attempt uses TLS if the URL requires it or the instance declares it. The certificate is
+verified with the caller's own settings, for the name that ``destination_of`` returns.
 """
 
 from contextlib import suppress
@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from waypost._balance import TrackedEndpoint
 from waypost._balance.pool import ServicePool
+from waypost._protocol.destinations import Destination
 from waypost._protocol.schemes import declares_tls
 
 
@@ -30,6 +31,19 @@ class TlsPicker:
             undeclared = frozenset(each.id for each in endpoints if not declares_tls(each.instance))
             self._cached = endpoints, undeclared
         return undeclared if len(undeclared) < len(endpoints) else frozenset()
+
+
+def as_called(location: str, destination: Destination, called_url: str) -> str:
+    """Point a redirect to the service if it points to the instance's own name.
+
+    A server builds redirects from ``Host``. The client would drop its credentials for another host.
+    """
+    with suppress(ValueError):  # The client library reports a malformed URL.
+        url, called = urlsplit(location), urlsplit(called_url)
+        is_upgrade = url.scheme == "https" and not destination.uses_tls
+        if url.netloc == destination.authority and not is_upgrade:
+            return url._replace(scheme=called.scheme, netloc=called.netloc).geturl()
+    return location
 
 
 def with_scheme(location: str, host: str, scheme: str) -> str:

@@ -15,8 +15,8 @@ from waypost._balance import Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._client.lanes import Mark, lane_or, mark_of
 from waypost._client.service import LiveService, StartedCall
+from waypost._protocol.destinations import Destination
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.schemes import declares_tls
 from waypost._protocol.statuses import CONNECT
 from waypost._protocol.tally import is_early
 from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
@@ -95,7 +95,7 @@ class NamedChannel:
         self.host = name + LITERAL if self.name == name else name.rpartition(".")[0] + SUFFIX
         self.router = router_of(balancer)
         self.is_closed = False
-        authority = dotted_name(name.removeprefix("/")).replace("/", ".")
+        self._authority = dotted_name(name.removeprefix("/")).replace("/", ".")
         settings = {
             # Don't use gRPC's global subchannel pool. An instance that restarts at the same address
             # would otherwise inherit the reconnect backoff of the old connection.
@@ -105,12 +105,11 @@ class NamedChannel:
         }
         self.needs_tls = credentials is not None
 
-        def connect(instance: Instance) -> SubChannel:
-            target = join_host_port(instance.host, instance.port)
-            uses_tls = self.needs_tls or declares_tls(instance)
-            own: dict[str, Any] = {
-                "grpc.ssl_target_name_override" if uses_tls else "grpc.default_authority": authority
-            }
+        def connect(instance: Instance, to: Destination) -> SubChannel:
+            target = join_host_port(to.host, to.port)
+            key = "grpc.ssl_target_name_override" if to.uses_tls else "grpc.default_authority"
+            # gRPC derives both names from its target, unless an option replaces them.
+            own: dict[str, Any] = {} if to.is_renamed else {key: to.name}
             agent = dict(options).get(_USER_AGENT, "")
             called = target_of(instance.service, instance.host, instance.port)
             named = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
@@ -118,13 +117,16 @@ class NamedChannel:
                 # Despite its name, this option is the connect timeout. The default is 20 seconds.
                 own["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
             arguments = more | {"options": list((settings | own | dict(options) | named).items())}
-            if not uses_tls:
+            if not to.uses_tls:
                 return SubChannel(api.insecure_channel(target, **arguments))
             secure = credentials or grpc.ssl_channel_credentials()
             return SubChannel(api.secure_channel(target, secure, **arguments))
 
         self.subs = InstancePools(connect)
         self.method_classes: dict[str, Callable[..., Any]]
+
+    def sub_channel(self, route: Route, endpoint: TrackedEndpoint) -> SubChannel:
+        return self.subs.of(route.service, endpoint, self._authority, "grpc", self.needs_tls)
 
     def _service(self) -> LiveService:
         router, host = self.router, self.host
@@ -184,7 +186,7 @@ class NamedMethod:
         """Return the gRPC callable that invokes this method on the given instance."""
         if self.channel.is_closed:
             raise ValueError("The channel is closed. Open a new one.")
-        sub = self.channel.subs.of(route.service, endpoint)
+        sub = self.channel.sub_channel(route, endpoint)
         path, codecs, more = self._arguments
         # Key the cache by method path instead of by stub. Interceptors and some programs create a
         # new stub for every call, which would make the cache grow without limit.
@@ -275,7 +277,7 @@ class GrpcCall(BalancedCall[Any]):
             self._unsent_error = error
         if (pushback_s := _pushback_s(error.trailing_metadata())) is not None:
             self.not_before_s = max(self.not_before_s, monotonic() + pushback_s)
-        channel = self.method.channel.subs.of(self.route.service, endpoint).channel
+        channel = self.method.channel.sub_channel(self.route, endpoint).channel
         has_failed = not self.method.channel.is_closed and is_disconnected(channel)
         if has_failed and (error.details() or "").startswith(
             ("failed to connect", "errors resolving")
