@@ -338,7 +338,7 @@ class GrpcCall(BalancedCall[Any]):
         self.is_timed = self.method.kind == "unary_unary"
         self._opened = started = self.begin(self.first())
         while self.has_others and not self.method.channel.is_closed:
-            yield self.method.channel.subs.of(self.route.service, started.endpoint).channel
+            yield self.method.channel.sub_channel(self.route, started.endpoint).channel
             if (endpoint := self.another("failed_before_sending")) is None:
                 return
             self.end(started, "failed_before_sending", CONNECT, StatusCode.UNAVAILABLE.name)
