@@ -204,8 +204,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         renames = to.is_renamed and self._host == url.host_port_subcomponent
         request.headers["Host"] = to.authority if renames else self._host
         request.server_hostname = (self._tls_name or to.name) if to.uses_tls else None
-        pool = self.route.service.pool
-        attempt = Attempt(request, pool, endpoint, self.connect_s, self.note_total)
+        attempt = Attempt(request, self, endpoint)
         try:
             response = await self._handler(request)
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
@@ -216,8 +215,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             request.url, request.server_hostname = url, self._tls_name
             request.headers["Host"] = self._host
             attempts.pop(request, None)
-        if "Transfer-Encoding" in response.headers:
-            attempt.note_chunks(response)
+        attempt.note_response(response)
         if location := response.headers.get("Location"):
             if to.is_renamed:
                 _set_location(response, as_called(location, to, str(url)))

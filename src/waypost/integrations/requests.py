@@ -115,7 +115,7 @@ class Adapter(HTTPAdapter):
         if route is None:
             return super().send(request, stream, timeout, verify, cert, proxies)
         for pool in self._pools.take_unused():
-            pool.close()
+            pool.disconnect()
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         has_own_host = "Host" in request.headers
         request.headers.setdefault("Host", host_header(host, port, url.scheme))
@@ -157,6 +157,12 @@ class _InstanceAdapter(HTTPAdapter):
         use_instance_connections(self.poolmanager)
         self._address = {"host": destination.host, "port": destination.port}
         self.destination = destination
+
+    def disconnect(self) -> None:
+        """Close the connections, which ``close`` leaves open for as long as a response exists."""
+        pools = self.poolmanager.pools
+        for key in pools.keys():  # noqa: SIM118 (the container cannot be iterated)
+            pools[key].close()
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
         # requests turns verification off if the URL's scheme is http, so pass the pool's scheme.

@@ -125,9 +125,8 @@ class PoolManager(urllib3.PoolManager):
         route = self._router.find(host, port, scheme or "http", mark) if host else None
         if host is None or route is None:
             return super().connection_from_host(host, port, scheme, pool_kwargs)
-        # Drop the pools of removed instances. urllib3 closes their connections on garbage
-        # collection.
-        self._instance_pools.take_unused()
+        for pool, _ in self._instance_pools.take_unused():
+            pool.close()
         return _ServicePool(self, self._router, self._instance_pools, route, scheme, host, port)
 
     def clear(self) -> None:

@@ -190,11 +190,10 @@ async def test_removed_instance_is_disconnected_after_last_response(
         assert (await stream).text == "ab"
 
         await call("GET", URL)
-        if name != "aiohttp":  # aiohttp's connector closes idle connections itself.
-            await wait_until(
-                lambda: servers.ports[0] not in servers.connections.values(),
-                "the connection to the first instance is closed",
-            )
+        await wait_until(
+            lambda: servers.ports[0] not in servers.connections.values(),
+            "the connection to the first instance is closed",
+        )
 
 
 async def test_error_raised_by_body_does_not_resend_post(name: str) -> None:

@@ -38,6 +38,7 @@ from waypost.integrations._outbound.call_report import (
 )
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, text_of
 from waypost.integrations._outbound.open_body import OpenBody
+from waypost.integrations._outbound.reuse import FRESH_S
 from waypost.integrations._outbound.route import REPORT_PAUSE_S, REPORTS_WAIT_S, Route
 from waypost.model import Instance, InstanceId
 
@@ -77,6 +78,8 @@ class BalancedCall(ABC, Generic[_R]):
     """Whether the caller requires TLS, even from instances that do not declare it."""
     is_timed = True
     """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
+    idle_max_s = inf
+    """How long a connection may have been idle for this call to use it. See ``reuse``."""
     key: AffinityKey | None = None
     not_before_s = 0.0
     """The time before which a server has forbidden another attempt, on any instance."""
@@ -126,6 +129,8 @@ class BalancedCall(ABC, Generic[_R]):
             and router.hedge_s != inf
             and len(pool.serving) > 1
         )
+        if not (is_idempotent and router.max_attempts > 1) and len(pool.serving) > 1:
+            self.idle_max_s = FRESH_S
         if timeout_s is not None or router.deadline_s or router.attempt_timeout_s:
             self.ends_s = now_s + min(
                 router.deadline_s or inf, inf if timeout_s is None else timeout_s

@@ -6,8 +6,10 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partial
+from math import inf
 from time import monotonic
 from typing import Any, Final
+from weakref import ref
 
 from waypost._client.host_names import is_ip_address
 from waypost._protocol.destinations import Destination
@@ -21,6 +23,8 @@ from waypost.model import Instance
 
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
 """The time limit for the current attempt's name lookup, or None for no limit."""
+_idle_max_s: Final = ContextVar("idle_max_s", default=inf)
+"""The ``idle_max_s`` of the call that is being sent."""
 _FOLLOWS_S: Final = 1.0
 """How soon after a chunked response a lost request is blamed on the reuse of its connection.
 
@@ -35,7 +39,7 @@ def as_stream_of(module: Any, wrapper: type) -> Any:
 
 
 class InstanceTransport:
-    """A wrapper that applies the rule in ``reuse`` to the library's transport for one instance.
+    """A wrapper that applies the rules in ``reuse`` to the library's transport for one instance.
 
     Attributes:
         destination: The instance's address and name.
@@ -65,25 +69,31 @@ class InstanceTransport:
             consequence = "a slow name lookup counts as a connect timeout"
             wrap_network_backend(module, transport, _ResolvingBackend, consequence)
 
-    def handle_request(self, request: Any) -> Any:
+    def handle_request(self, request: Any, idle_max_s: float) -> Any:
         if self.reuse.is_distrusted and "upgrade" not in request.headers:
             # The pool can hand a connection to another thread without noticing that its socket was
             # just closed. With this header, the connection never returns to the pool.
             request.headers["connection"] = "close"
         began_s = monotonic()
+        _idle_max_s.set(idle_max_s)
         try:
-            return self._transport.handle_request(request)
+            return _note_response(self._transport.handle_request(request))
         except self._lost_errors:
             self._note_lost(began_s)
             raise
+        finally:
+            _idle_max_s.set(inf)
 
-    async def handle_async_request(self, request: Any) -> Any:
+    async def handle_async_request(self, request: Any, idle_max_s: float) -> Any:
         began_s = monotonic()
+        _idle_max_s.set(idle_max_s)
         try:
-            return await self._transport.handle_async_request(request)
+            return _note_response(await self._transport.handle_async_request(request))
         except self._lost_errors:
             self._note_lost(began_s)
             raise
+        finally:
+            _idle_max_s.set(inf)
 
     def close(self) -> None:
         self._transport.close()
@@ -99,6 +109,36 @@ class InstanceTransport:
     def _note_lost(self, began_s: float) -> None:
         if began_s - self.chunks_ended_s < _FOLLOWS_S:
             self.reuse.note_closed()
+
+
+def _note_response(response: Any) -> Any:
+    """Record the time of a response on its connection, and return the response."""
+    try:
+        stream = response.extensions["network_stream"]
+        if type(info := stream.get_extra_info) is not _ExtraInfo:
+            info = stream.get_extra_info = _ExtraInfo(info)
+        info.responded_s = monotonic()
+    except (KeyError, AttributeError):  # A mocked response has no real stream.
+        pass
+    return response
+
+
+class _ExtraInfo:
+    """A stream's ``get_extra_info``, which reports a connection as closed if it is too old.
+
+    httpcore has no expiry per request, but it replaces an idle connection that is readable.
+    """
+
+    responded_s = inf
+
+    def __init__(self, method: Any) -> None:
+        # A reference cycle would keep the buffers of a closed stream in memory.
+        self._function, self._stream = method.__func__, ref(method.__self__)
+
+    def __call__(self, info: str) -> Any:
+        if info == "is_readable" and monotonic() - self.responded_s > _idle_max_s.get():
+            return True
+        return self._function(self._stream(), info)
 
 
 class _ChunkedBody:

@@ -1,16 +1,22 @@
-"""Connection pools for the individual instances of a service.
+"""Connection pools for the individual instances of a service, and the limits on their number.
 
-A pool is kept until its instance has been removed, or its service has been released, and the last
-call to that instance has ended.
+A pool is closed when its instance or service is gone, when it has not been used for a while, or
+when its service or the process has too many. It is never closed while it has a call in flight. A
+client closes only its own pools, during its calls, because they may belong to an event loop.
+
 Pools are also keyed by destination, because a connection is verified for only one name.
 """
 
+import os
+import sys
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final, Generic, TypeVar
 
 from waypost._balance import TrackedEndpoint
+from waypost._client.rng import random
 from waypost._client.service import LiveService
 from waypost._protocol.destinations import Destination, WantedPort, destination_of
 from waypost.model import Instance
@@ -20,19 +26,69 @@ SWEEP_S: Final = 1.0
 
 Scans run on the request path, so the interval keeps them from slowing down every call.
 """
+UNUSED_S: Final = 20.0
+"""How long an unused pool stays open. A working set leaves up to one behind per second."""
+POOLS_MIN: Final = 4
+"""A service's pools that are exempt from all limits, so that rare calls also find a connection."""
+POOLS_MAX: Final = 128
+"""The limit on a service's pools, beyond two for each call in flight. A working set is smaller."""
+_CONNECTIONS_MAX: Final = 10
+"""The most connections that a pool is assumed to keep, which is the default of requests."""
+_RESERVED: Final = 0.25
+"""The part of an equal share of the process's limit that other clients cannot take from a client.
+
+It is small because clients that make no more calls keep their connections in addition.
+"""
+_counts: Final[dict[int, int]] = {}
+"""The connections that count toward the process's limit, by the id of their ``InstancePools``."""
 _P = TypeVar("_P")
+_Call = tuple[TrackedEndpoint, str, WantedPort, bool]
+
+
+def connections_max() -> int:
+    """Return the limit for all clients of the process, which is half of its open-file limit."""
+    files = -1 if sys.platform == "win32" else os.sysconf("SC_OPEN_MAX")
+    return files // 2 if files > 0 else sys.maxsize
+
+
+class _Entry(Generic[_P]):
+    def __init__(self, pool: _P, call: _Call, destination: Destination) -> None:
+        self.pool, self.call, self.endpoint, self.destination = pool, call, call[0], destination
+        self.used_s = monotonic()
+        self.connections = 1
+        """An estimate of the pool's size, from the most calls that its instance had at once."""
+
+
+class _Group(Generic[_P]):
+    """The pools of one service."""
+
+    def __init__(self) -> None:
+        self.entries: dict[tuple[_Call, Destination], _Entry[_P]] = {}
+        self.peak, self.peak_s = 0, 0.0
+        """The most calls in flight recently, and when. Pools thus last from burst to burst."""
+
+    def count(self) -> int:
+        """Return the number of connections that count toward the process's limit."""
+        return sum([entry.connections for entry in self.entries.values()][POOLS_MIN:])
 
 
 class InstancePools(Generic[_P]):
     """A connection pool of type ``_P`` for each instance and destination."""
 
-    def __init__(self, make: Callable[[Instance, Destination], _P]) -> None:
-        self._make = make
-        self._pools: dict[tuple[LiveService, TrackedEndpoint, Destination], _P] = {}
-        self._latest: dict[tuple[TrackedEndpoint, str, WantedPort, bool], tuple[Instance, _P]] = {}
-        """The pool for each endpoint's current registration, which is cheaper to look up."""
+    def __init__(
+        self,
+        make: Callable[[Instance, Destination], _P],
+        is_busy: Callable[[_P], bool] | None = None,
+    ) -> None:
+        """Start without pools. By default, a pool is busy while its instance has any call."""
+        self._make, self._is_busy = make, is_busy
+        self._groups: dict[LiveService, _Group[_P]] = {}
+        self._latest: dict[_Call, tuple[Instance, _Entry[_P], _Group[_P]]] = {}
+        """The pool for each endpoint's current registration, which is read without the lock."""
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
+        self._has_grown = False
+        weakref.finalize(self, _counts.pop, id(self), None)
 
     def of(
         self,
@@ -45,30 +101,82 @@ class InstancePools(Generic[_P]):
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
         instance = endpoint.record.instance
         latest = self._latest.get(call := (endpoint, name, port, needs_tls))
-        if latest is not None and latest[0] is instance:
-            return latest[1]
-        destination = destination_of(instance, name, port, needs_tls)
-        key = service, endpoint, destination
-        with self._lock:
-            pool = self._pools[key] if key in self._pools else self._make(instance, destination)
-            self._pools[key], self._latest[call] = pool, (instance, pool)
-        return pool
+        if latest is None or latest[0] is not instance:
+            to = destination_of(instance, name, port, needs_tls)
+            with self._lock:
+                group = self._groups.setdefault(service, _Group())
+                if (call, to) not in group.entries:
+                    group.entries[call, to] = _Entry(self._make(instance, to), call, to)
+                    self._has_grown = True
+                latest = self._latest[call] = instance, group.entries[call, to], group
+        _, entry, group = latest
+        entry.used_s = now_s = monotonic()
+        if endpoint.in_flight > entry.connections:
+            entry.connections = min(endpoint.in_flight, _CONNECTIONS_MAX)
+        if 2 * service.in_flight > group.peak:
+            group.peak_s = now_s
+            if service.in_flight > group.peak:  # noqa: PLR1730 (``max`` is slower)
+                group.peak = service.in_flight
+        return entry.pool
 
     def take_unused(self) -> Sequence[_P]:
-        """Remove and return the pools of deregistered instances. The caller must close them."""
-        if monotonic() < self._sweeps_s:
+        """Remove and return the pools that are no longer needed. The caller must close them."""
+        now_s = monotonic()
+        if now_s < self._sweeps_s and not self._has_grown:
             return ()
-        self._sweeps_s = monotonic() + SWEEP_S
+        taken: list[_P] = []
         with self._lock:
-            self._latest = {}
-            return [self._pools.pop(key) for key in list(self._pools) if _has_left(*key[:2])]
+            self._has_grown = False
+            if now_s >= self._sweeps_s:
+                self._sweeps_s = now_s + SWEEP_S
+                self._take_expired(now_s - UNUSED_S, taken)
+            self._take_surplus(taken)
+        return taken
 
     def take_all(self) -> Sequence[_P]:
         with self._lock:
-            pools, self._pools, self._latest = self._pools, {}, {}
-        return list(pools.values())
+            groups, self._groups, self._latest = self._groups, {}, {}
+            _counts.pop(id(self), None)
+        return [entry.pool for group in groups.values() for entry in group.entries.values()]
 
+    def _take_expired(self, before_s: float, taken: list[_P]) -> None:
+        for service, group in list(self._groups.items()):
+            for entry in sorted(group.entries.values(), key=lambda entry: entry.used_s):
+                if (
+                    service.is_released
+                    or service.pool.find(entry.endpoint.id) is not entry.endpoint
+                    or (entry.used_s < before_s and len(group.entries) > POOLS_MIN)
+                ):
+                    self._take(group, entry, taken)
+            if group.peak_s < before_s:
+                group.peak = service.in_flight
+            if not group.entries:
+                del self._groups[service]
 
-def _has_left(service: LiveService, endpoint: TrackedEndpoint) -> bool:
-    is_gone = service.is_released or service.pool.find(endpoint.id) is not endpoint
-    return is_gone and not endpoint.in_flight
+    def _take_surplus(self, taken: list[_P]) -> None:
+        """Apply the limits, first to the service that has the most pools."""
+        groups = [group for group in self._groups.values() if len(group.entries) > POOLS_MIN]
+        if not groups:
+            _counts.pop(id(self), None)
+            return
+        _counts[id(self)] = own = sum(group.count() for group in groups)
+        limit, counts = connections_max(), _counts.copy().values()
+        allowed = max(limit - (sum(counts) - own), _RESERVED * limit / len(counts))
+        for group in sorted(groups, key=lambda group: -len(group.entries)):
+            candidates, most = list(group.entries.values()), POOLS_MAX + 2 * group.peak
+            while candidates and len(group.entries) > (POOLS_MIN if own > allowed else most):
+                # Under round robin, the least recently used pool is the next one to be needed.
+                entry = candidates.pop(int(random() * len(candidates)))
+                if self._take(group, entry, taken):
+                    own -= entry.connections
+        _counts[id(self)] = max(own, 0)
+
+    def _take(self, group: _Group[_P], entry: _Entry[_P], taken: list[_P]) -> bool:
+        """Move a pool to ``taken`` and return True, unless it is busy."""
+        # An attempt is in flight before it calls ``of``. In this order, an attempt that the check
+        # misses has to wait for the lock.
+        self._latest.pop(entry.call, None)
+        if self._is_busy(entry.pool) if self._is_busy else entry.endpoint.in_flight:
+            return False
+        taken.append(group.entries.pop((entry.call, entry.destination)).pool)
+        return True

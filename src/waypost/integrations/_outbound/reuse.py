@@ -1,4 +1,8 @@
-"""The rule that decides whether a connection may be reused after a chunked response.
+"""The rules that keep a request off a connection that the server is closing.
+
+Servers close idle connections, and balancing leaves connections idle that one address would keep
+busy. If a service has several instances, a call that cannot be retried therefore does not use a
+connection whose latest response began more than ``FRESH_S`` ago.
 
 llama.cpp's server closes the connection just after each stream, without ``Connection: close``. A
 request that is sent in that moment is lost, and a POST cannot be retried, because the client cannot
@@ -17,6 +21,12 @@ from typing import Final
 
 from waypost.integrations._outbound import any_loop
 
+FRESH_S: Final = 1.75
+"""How long after a response a connection is safe from the server's keep-alive timeout.
+
+gunicorn's 2 seconds are the shortest common timeout, and the difference allows for a round trip.
+A shorter time would cost handshakes: at 5 calls per second over three instances, 4% come later.
+"""
 WATCH_S: Final = 0.05
 """How long a connection must stay open after a stream to show that reuse is safe.
 

@@ -107,7 +107,7 @@ class Urllib3Call(SyncCall[_R]):
             given = Timeout.resolve_default_timeout(given.connect_timeout), given.read_timeout
         connect, read = given if hasattr(given, "__len__") else (given, given)
         target = target_of(instance.service, instance.host, instance.port)
-        attempt.set((id(self), self.connect_s, target))
+        attempt.set((id(self), self.connect_s, target, self.idle_max_s))
         return _timeout(total, connect, read, limit_s)
 
 

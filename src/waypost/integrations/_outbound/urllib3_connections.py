@@ -1,8 +1,8 @@
 """The connections from urllib3 and requests to instances.
 
 They differ from urllib3's own in five ways: the connect timeout can be shortened without affecting
-uploads, errors before the request are marked, requests name their target, the rule in ``reuse``
-applies, and they wait in slices for hedging (see ``sync_call``).
+uploads, errors before the request are marked, requests name their target, the rules in ``reuse``
+apply, and they wait in slices for hedging (see ``sync_call``).
 """
 
 import http.client
@@ -26,8 +26,10 @@ from waypost.integrations._outbound.sync_call import (
     wait,
 )
 
-attempt: Final = ContextVar[tuple[int, float, str]]("waypost_attempt", default=(0, inf, ""))
-"""The id of the current call, the time limit for its connection, and its target.
+attempt: Final = ContextVar[tuple[int, float, str, float]](
+    "waypost_attempt", default=(0, inf, "", inf)
+)
+"""The id of the current call, the time limit for its connection, its target and ``idle_max_s``.
 
 The limit includes the TLS handshake. urllib3's connect timeout also applies while the request body
 is sent, so it cannot be shortened.
@@ -72,11 +74,12 @@ class _InstanceConnection(_Base):
     response_class: type[http.client.HTTPResponse] = _Response
     _chunked_type: str | None = None
     """The content type of the previous response, if that response was chunked."""
+    _responded_s = inf
 
     def connect(self) -> None:
         self._chunked_type = None
         timeout_s = Timeout.resolve_default_timeout(self.timeout)
-        call_id, limit_s, _ = attempt.get()
+        call_id, limit_s, _, _ = attempt.get()
         self.timeout = shorter(timeout_s, limit_s)
         try:
             super().connect()
@@ -112,12 +115,15 @@ class _InstanceConnection(_Base):
             if self._chunked_type is not None:
                 reuse_of(self.host, self.port).note_closed()
             raise
+        self._responded_s = monotonic()
         self._chunked_type = response.headers.get("content-type", "") if response.chunked else None
         return response
 
     @property
     def is_connected(self) -> bool:
         """Whether the connection can be reused. The pool checks this before each request."""
+        if monotonic() - self._responded_s > attempt.get()[3]:
+            return False
         if self._chunked_type is not None and self.sock is not None:
             reuse = reuse_of(self.host, self.port)
             if not reuse.allows(self._chunked_type, self._is_closed_by_server):
