@@ -104,6 +104,20 @@ async def test_unused_connections_close_unless_busy(name: str, clock: list[float
         )
 
 
+@EVERY_CALLER
+@pytest.mark.usefixtures("clock")
+async def test_closed_client_frees_its_part_of_the_limit(name: str) -> None:
+    async with (
+        replicas(count=8) as servers,
+        caller(name, servers.balancer(policy="round_robin")) as call,
+    ):
+        for _ in range(8):
+            await call("POST", URL)
+        assert instance_pools._counts
+
+    assert not instance_pools._counts
+
+
 @EVERY_CHANNEL
 async def test_grpc_streams_outlast_the_expiry(kind: str, clock: list[float]) -> None:
     async with (

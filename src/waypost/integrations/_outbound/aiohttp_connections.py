@@ -41,7 +41,9 @@ class Attempt:
         self.call, self.endpoint, self.connect_s = call, endpoint, call.connect_s
         connector: Any = request.session.connector
         if connector is not None and not hasattr(connector, "waypost_connect"):
-            connector.connect = connector.waypost_connect = _Connector(connector.connect).connect
+            wrapper = _Connector(connector)
+            connector.connect = connector.waypost_connect = wrapper.connect
+            connector.close = wrapper.close
         attempts[request] = self
 
     @property
@@ -94,14 +96,18 @@ class _InstancePool:
 
 
 class _Connector:
-    """Provides the replacement for a connector's ``connect`` method."""
+    """Provides the replacements for a connector's ``connect`` and ``close`` methods."""
 
-    def __init__(self, connect: Any) -> None:
-        self._connect = connect
+    def __init__(self, connector: Any) -> None:
+        self._connect, self._close = connector.connect, connector.close
         # Calls in flight include those that wait for the connector's limit, without a connection.
         self._pools = InstancePools(lambda *_: _InstancePool(), _InstancePool.is_busy)
         self._cached: tuple[object, float, object] = None, inf, None
         """The latest timeout and connect limit, and the timeout that combines them."""
+
+    def close(self, **options: Any) -> Any:
+        self._pools.take_all()  # They must no longer count toward the process's limit.
+        return self._close(**options)
 
     async def connect(self, req: ClientRequest, traces: Any, timeout: ClientTimeout) -> Any:
         if (attempt := attempts.get(req)) is None:
