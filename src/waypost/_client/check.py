@@ -7,9 +7,11 @@ instance's host is known. This module performs no I/O.
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol import health_checks
-from waypost._protocol.host_port import join_host_port, url_host
+from waypost._protocol.destinations import destination_of, host_of
+from waypost._protocol.host_port import url_host
 from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
 from waypost.errors import Invalid
 from waypost.model import Instance
@@ -22,7 +24,8 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """A health check that the registry runs against an instance.
 
     Set exactly one of ``http``, ``tcp``, ``grpc`` and ``mcp``, as in ``Check(http="/health")``,
-    ``Check(tcp=True)`` or ``Check(grpc="/orders", interval=5)``.
+    ``Check(tcp=True)`` or ``Check(grpc="/orders", interval=5)``. A target without a host uses
+    the same port, ``Host`` and TLS name as a call by name.
 
     Attributes:
         http: The URL to request. "/path" uses the instance's host and port, and ":port/path" uses
@@ -38,8 +41,8 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         method: The method of an HTTP probe.
         headers: The request headers of an HTTP probe.
         body: The request body of an HTTP probe.
-        tls: Whether to use TLS for ``tcp``, ``grpc`` and relative URLs. For an absolute URL, the
-            scheme decides.
+        tls: Whether to use TLS for ``tcp``, ``grpc`` and relative URLs. The last two also use it
+            if they name no port and the instance declares TLS.
         tls_skip_verify: Whether to skip verification of the server's certificate.
         follow_redirects: Whether an HTTP probe follows redirects. If False, a redirect counts as a
             failure.
@@ -77,7 +80,7 @@ def checks_for(
     Raises:
         Invalid: A check is invalid.
     """
-    checks = None if given is None else complete_checks(given, instance.host, instance.port)
+    checks = None if given is None else complete_checks(given, instance)
     if FIRST_KEYS.isdisjoint(instance.meta):
         return checks
     from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks
@@ -85,34 +88,32 @@ def checks_for(
     return with_protocol_checks(instance, checks)
 
 
-def complete_checks(
-    given: Sequence[Check], host: str, port: int
-) -> tuple[health_checks.Check, ...]:
-    """Resolve relative targets against ``host`` and ``port``, and validate the checks."""
+def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_checks.Check, ...]:
+    """Resolve relative targets against an instance, and validate the checks."""
     counts: dict[str, int] = {}
     made: list[health_checks.Check] = []
     for check in map(_as_http, given):
-        kind, target = _target_of(check, host, port)
+        kind, target = _target_of(check)
         counts[kind] = counts.get(kind, 0) + 1
         numbered = kind if counts[kind] == 1 else f"{kind}-{counts[kind]}"
-        made.append(
-            health_checks.Check(
-                check.id or numbered,
-                kind=kind,
-                target=target,
-                interval_ms=round(check.interval * 1000),
-                timeout_ms=round(check.timeout * 1000),
-                method=check.method,
-                headers=dict(check.headers),
-                body=check.body,
-                tls_skip_verify=check.tls_skip_verify,
-                up_after=check.up_after,
-                down_after=check.down_after,
-                deregister_after_ms=round(check.deregister_after * 1000),
-                tls=check.tls and kind != "http",
-                follow_redirects=check.follow_redirects,
-            )
+        definition = health_checks.Check(
+            check.id or numbered,
+            kind=kind,
+            target=target,
+            interval_ms=round(check.interval * 1000),
+            timeout_ms=round(check.timeout * 1000),
+            method=check.method,
+            headers=dict(check.headers),
+            body=check.body,
+            tls_skip_verify=check.tls_skip_verify,
+            up_after=check.up_after,
+            down_after=check.down_after,
+            deregister_after_ms=round(check.deregister_after * 1000),
+            tls=check.tls and kind != "http",
+            follow_redirects=check.follow_redirects,
         )
+        is_relative = target[:1] in ("", "/", ":")
+        made.append(_at_instance(definition, instance, check.tls) if is_relative else definition)
     health_checks.validate_checks(made)
     return tuple(made)
 
@@ -124,12 +125,10 @@ def _as_http(check: Check) -> Check:
     from waypost._protocol.mcp_a2a.mcp_messages import DISCOVER, DISCOVER_HEADERS
 
     headers = check.headers | DISCOVER_HEADERS
-    return msgspec.structs.replace(
-        check, mcp="", http=check.mcp, method="POST", headers=headers, body=DISCOVER
-    )
+    return replace(check, mcp="", http=check.mcp, method="POST", headers=headers, body=DISCOVER)
 
 
-def _target_of(check: Check, host: str, port: int) -> tuple[health_checks.CheckKind, str]:
+def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
     requested = [bool(check.http), bool(check.tcp), bool(check.grpc), bool(check.mcp)]
     if sum(requested) != 1:
         raise Invalid(
@@ -137,21 +136,26 @@ def _target_of(check: Check, host: str, port: int) -> tuple[health_checks.CheckK
             f"{sum(requested)}. For example, use Check(http='/health') or Check(tcp=True).",
             field="check",
         )
-    own = join_host_port(host, port)
-    if check.http:
-        scheme = "https" if check.tls else "http"
-        match check.http[0]:
-            case "/":
-                return "http", f"{scheme}://{own}{check.http}"
-            case ":":
-                return "http", f"{scheme}://{url_host(host)}{check.http}"
-            case _:
-                return "http", check.http
-    kind: health_checks.CheckKind = "tcp" if check.tcp else "grpc"
-    target = check.tcp or check.grpc
-    if target is True:
-        return kind, own
-    assert isinstance(target, str)
-    if target.startswith("/"):
-        return kind, own + target
-    return kind, url_host(host) + target if target.startswith(":") else target
+    target = check.http or check.tcp or check.grpc
+    kind: health_checks.CheckKind = "http" if check.http else "tcp" if check.tcp else "grpc"
+    return kind, target if isinstance(target, str) else ""
+
+
+def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> CheckDefinition:
+    """Complete a relative target, so that a probe addresses the instance as a call does."""
+    to = destination_of(
+        instance, host_of(instance.service), "grpc" if check.kind == "grpc" else None
+    )
+    target, headers = check.target, check.headers
+    if not target.startswith(":"):
+        target = f":{to.port}{target}"
+        uses_tls |= to.uses_tls and check.kind != "tcp"
+    target = url_host(to.host) + target
+    name = to.name if uses_tls or (check.kind == "grpc" and not to.is_renamed) else ""
+    if check.kind != "http":
+        return replace(check, target=target, tls=uses_tls, tls_server_name=name)
+    # An MCP check tests the URL in the listings, which has the instance's address.
+    if to.name and not health_checks.protocol_of(check) and "host" not in map(str.lower, headers):
+        headers = headers | {"host": to.name if check.target.startswith(":") else to.authority}
+    target = f"{'https' if uses_tls else 'http'}://{target}"
+    return replace(check, target=target, headers=headers, tls_server_name=name)

@@ -6,13 +6,15 @@ service's name. A caller that requires TLS always keeps the name that it has cal
 registrant could otherwise choose a name for which it has a certificate.
 """
 
-from typing import Literal
+import re
+from typing import Final, Literal
 
 import msgspec
 
 from waypost._protocol.schemes import SCHEMES, TLS_SCHEMES, declares_tls
-from waypost.model import Instance
+from waypost.model import Instance, dotted_name, split_lane
 
+_DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
 WantedPort = int | Literal["grpc"] | None
 """The port in a URL, "grpc" for the port named ``grpcs`` or ``grpc``, or None for the main port."""
 
@@ -63,3 +65,9 @@ def _port_of(instance: Instance, wanted: WantedPort) -> tuple[int, bool]:
         if ports.get(name) == port:
             return port, name == "secure" or name in TLS_SCHEMES
     return port, declares_tls(instance)
+
+
+def host_of(service: str) -> str:
+    """Return the host that consumers in a service's namespace call, or "" if no URL can have it."""
+    host = dotted_name(split_lane(service.lower())[0]).partition(".service.")[0].removeprefix("/")
+    return host if _DNS_NAME.fullmatch(host) else ""

@@ -176,7 +176,7 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     follow_redirects: bool = True
     """Whether an ``http`` check follows redirects. If False, a redirect counts as critical."""
     tls_server_name: str = ""
-    """The name to expect in the target's certificate. Defaults to the host in ``target``."""
+    """The name in the certificate and in gRPC's authority. Defaults to the host in ``target``."""
     external: str = ""
     """The probe definition that an external program uses to run a ``manual`` check.
 

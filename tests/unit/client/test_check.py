@@ -6,13 +6,18 @@ import pytest
 
 import waypost
 from tests.support.ports import free_port
+from tests.support.replicas import replicas
 from waypost._client.check import Check, complete_checks
 from waypost._protocol.health_checks import Check as Declared
 from waypost.errors import Invalid
 
 
+def at(host: str, port: int) -> waypost.Instance:
+    return waypost.Instance("team/orders", "a", host, port)
+
+
 def targets_of(*checks: Check, host: str = "10.0.0.1") -> list[tuple[str, str, str]]:
-    return [(each.id, each.kind, each.target) for each in complete_checks(checks, host, 8080)]
+    return [(each.id, each.kind, each.target) for each in complete_checks(checks, at(host, 8080))]
 
 
 def test_relative_check_target_uses_the_instance_host_and_port() -> None:
@@ -42,6 +47,34 @@ def test_relative_check_target_uses_the_instance_host_and_port() -> None:
     ]
 
 
+@pytest.mark.parametrize(("host", "name"), [("10.0.0.1", "orders"), ("a.invalid", "a.invalid")])
+def test_check_has_the_destination_of_a_call(host: str, name: str) -> None:
+    instance = waypost.Instance("orders", "a", host, 443, ports={"https": 443, "grpcs": 9})
+    given = Check(http="/"), Check(grpc=True), Check(http="/", headers={"Host": "own"})
+
+    http, grpc, own = complete_checks(given, instance)
+
+    assert (http.target, http.headers) == (f"https://{host}:443/", {"host": name})
+    assert (grpc.target, grpc.tls) == (f"{host}:9", True)
+    assert http.tls_server_name == grpc.tls_server_name == name
+    assert own.headers == {"Host": "own"}
+
+
+async def test_check_follows_a_redirect_to_the_service_name(address: str) -> None:
+    async with (
+        replicas("http://c4.invalid/health/", count=1) as servers,
+        waypost.connect(address, cache_dir=None) as registry,
+        registry.register("c4.invalid", port=servers.ports[0], checks=[Check(http="/health")]),
+    ):
+        async for change in registry.watch("c4.invalid"):
+            if change.record.health != "starting":
+                break
+        (state,) = (await registry.checks("c4.invalid")).checks
+
+    assert "get /health/ " in state.output
+    assert "host: c4.invalid" in state.output
+
+
 def test_check_is_converted_with_all_fields_in_milliseconds() -> None:
     check = Check(
         http="/health",
@@ -56,7 +89,7 @@ def test_check_is_converted_with_all_fields_in_milliseconds() -> None:
         deregister_after=60,
         id="page",
     )
-    assert complete_checks([check], "10.0.0.1", 80) == (
+    assert complete_checks([check], at("10.0.0.1", 80)) == (
         Declared(
             "page",
             kind="http",
@@ -64,7 +97,7 @@ def test_check_is_converted_with_all_fields_in_milliseconds() -> None:
             interval_ms=2_500,
             timeout_ms=500,
             method="HEAD",
-            headers={"x-token": "t"},
+            headers={"x-token": "t", "host": "orders"},
             body="b",
             tls_skip_verify=True,
             up_after=1,
@@ -72,7 +105,7 @@ def test_check_is_converted_with_all_fields_in_milliseconds() -> None:
             deregister_after_ms=60_000,
         ),
     )
-    assert complete_checks([Check(tcp=True, tls=True)], "h", 1)[0].tls
+    assert complete_checks([Check(tcp=True, tls=True)], at("h", 1))[0].tls
 
 
 @pytest.mark.parametrize(

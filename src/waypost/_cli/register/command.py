@@ -248,7 +248,7 @@ def _checks(
     checks = [_check(text, interval, timeout) for text in texts]
     try:
         # This call only validates the checks, so its result is discarded.
-        complete_checks(checks, "127.0.0.1", port)
+        complete_checks(checks, waypost.Instance("", "", "127.0.0.1", port))
     except Invalid as error:
         is_time = error.field in ("check.interval", "check.timeout")
         option = f"--{error.field.replace('.', '-')}" if is_time else "--check"

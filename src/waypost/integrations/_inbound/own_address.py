@@ -22,11 +22,12 @@ from urllib.parse import quote
 from waypost._client.host_names import is_ip_address
 from waypost._client.own_host import routed_address
 from waypost._client.registration import EVERYWHERE
+from waypost._protocol.destinations import destination_of, host_of
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.os_errors import failure_reason
 from waypost._protocol.readiness import PROBE_PATH
 from waypost.integrations._inbound.own_sockets import SocketAddress, own_addresses
-from waypost.model import dotted_name
+from waypost.model import Instance
 
 PROBE_HEADER: Final = "x-waypost-ready"
 """Marks the response to a probe. In a request, it names the service that must respond."""
@@ -50,7 +51,6 @@ _GATEWAY_ERRORS: Final = (b"502", b"503", b"504")
 """The statuses with which a proxy reports that it cannot reach its server."""
 _METRICS_TYPE: Final = re.compile(rb"\ncontent-type: *text/plain; *version=")
 """Prometheus's text format, which its exporters return for any path."""
-_DNS_NAME: Final = re.compile(r"[a-z0-9_.-]+")
 
 Evidence = Literal["imported", "loaded", "started"]
 """The evidence that this process serves the application.
@@ -210,7 +210,7 @@ class AddressSearch:
     def _probe_proxy(self, port: int) -> _Reply | None:
         for host in filter(None, (*self._hosts, "127.0.0.1", "::1", routed_address("ipv4"))):
             with suppress(OSError):
-                return _probe((host, port), self._service, _host_header(self._service))
+                return _probe((host, port), self._service, _host_header(self._service, host, port))
         return None
 
     def _why_missing(self) -> str:
@@ -278,7 +278,7 @@ def why_unverified(address: SocketAddress, service: str, *, is_http: bool) -> st
         if not is_http:
             _connect(address, _VERIFY_S).close()
             return ""
-        host_header = _host_header(service)
+        host_header = _host_header(service, *address)
         if _probe(address, service, host_header, _VERIFY_S, _VERIFY_S) in _HOOK_REPLIES:
             return ""
         if _probe(address, "", host_header, _VERIFY_S, _VERIFY_S) in _HOOK_REPLIES:
@@ -288,10 +288,10 @@ def why_unverified(address: SocketAddress, service: str, *, is_http: bool) -> st
     return f"the application does not respond to GET {PROBE_PATH} there"
 
 
-def _host_header(service: str) -> str:
+def _host_header(service: str, host: str, port: int) -> str:
     """Return the ``Host`` header that consumers send, by which a proxy may choose its server."""
-    host = dotted_name(service.lower())
-    return host if _DNS_NAME.fullmatch(host) else "localhost"
+    instance = Instance(service, "", host, port)
+    return destination_of(instance, host_of(service) or "localhost").authority
 
 
 def _preferred_addresses() -> list[SocketAddress]:

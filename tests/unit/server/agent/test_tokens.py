@@ -67,7 +67,9 @@ async def test_agent_needs_no_grant_to_report_a_check(
     )
 
 
-@pytest.mark.parametrize("header", ["x-forwarded-for", "origin", "waypost-probe"])
+@pytest.mark.parametrize(
+    "header", ["x-forwarded-for", "origin", "waypost-probe", "waypost-service"]
+)
 async def test_relayed_request_gets_no_default_token(
     server: LocalServer, agent: RunningAgent, header: str
 ) -> None:

@@ -31,8 +31,13 @@ The timeout prevents a slow client from occupying a task indefinitely. A body of
 still arrives in time at 1 Mbit/s.
 """
 
-_RELAYED: Final = frozenset(("forwarded", "x-forwarded-for", "via", "origin", PROBE_HEADER))
-"""Headers that show that a request came from a proxy, a browser or a health check probe."""
+_RELAYED: Final = frozenset(
+    ("forwarded", "x-forwarded-for", "via", "origin", "waypost-service", PROBE_HEADER)
+)
+"""Headers that show that a request came from a proxy, a browser, a call by name or a probe.
+
+A registrant chooses the address and the ``Host`` of the last two.
+"""
 _PERCENT: Final = ord("%")
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _NUMBER = re.compile(r"[0-9]{1,18}")

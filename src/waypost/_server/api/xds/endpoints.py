@@ -23,14 +23,14 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.destinations import destination_of
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.offers import Candidate, candidate_of
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.schemes import declares_tls
 from waypost._server.api.xds.names import sub_zone_of
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps
-from waypost.model import Record
+from waypost.model import Instance, Record
 
 _WEIGHTS_SUM_MAX: Final = 2**32 - 1
 """The maximum sum of endpoint weights. Clients require the sum to fit in a uint32."""
@@ -48,6 +48,8 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     port: int
     weight: int
     uses_tls: bool = False
+    for_grpc: "XdsEndpoint | None" = None
+    """The endpoint for gRPC calls, if they use another port."""
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
@@ -72,12 +74,13 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
     offers = yield from offers_for(rule, candidates)
     own_weights = _weights([each.weight for each in candidates])
     groups: dict[_Group, list[XdsEndpoint]] = {}
+    taken = set(by_address)
     for address, candidate, own in zip(list(by_address), candidates, own_weights, strict=True):
         record = by_address.pop(address)
         weight = offers[candidate].exact_weight if offers.shares else own
         # The name must not depend on the share, or each step would replace the locality.
         group = record.site, record.instance.zone, own, candidate.version
-        endpoint = XdsEndpoint(*address, weight, declares_tls(record.instance))
+        endpoint = _endpoint_of(record.instance, address[0], weight, taken)
         groups.setdefault(group, []).append(endpoint)
         yield
     bare, localities = _commonest(groups), list[Locality]()
@@ -90,6 +93,17 @@ def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[
         localities.append(Locality(zone, sub_zone, sum(e.weight for e in members), members, site))
         yield
     return localities
+
+
+def _endpoint_of(
+    instance: Instance, host: str, weight: int, taken: set[tuple[str, int]]
+) -> XdsEndpoint:
+    """Return an instance's endpoint. ``taken`` collects the addresses, which must be unique."""
+    main, for_grpc = destination_of(instance, ""), None
+    if instance.ports and (host, (to := destination_of(instance, "", "grpc")).port) not in taken:
+        taken.add((host, to.port))
+        for_grpc = XdsEndpoint(host, to.port, weight, to.uses_tls)
+    return XdsEndpoint(host, main.port, weight, main.uses_tls, for_grpc)
 
 
 def _by_address(

@@ -19,6 +19,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Iterable
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -122,6 +123,8 @@ class Assignments(msgspec.Struct, frozen=True):
     """Whether the localities have several endpoints."""
     lanes: tuple[str, ...] = ()
     """The lanes that the routes refer to."""
+    grpc_localities: tuple[bytes, ...] = ()
+    """The localities for gRPC calls, if an instance has another port for them."""
 
 
 _EMPTY: Final = Assignments()
@@ -170,15 +173,14 @@ def _routes(name: str, service: ServiceName, assignments: Assignments) -> Messag
 
 def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Message:
     lane, variant = lane_of(name), variant_of(name)
+    # If two clusters shared their endpoints, Envoy would wait for them to be sent again.
+    endpoints = name_of(service, lane, variant)
     if variant == GRPC:
-        endpoints = name_of(service, lane)
         fields: Message = {
             "lrs_server": _SAME_SERVER,  # Makes gRPC send load reports.
             **policy.grpc_cluster_policy(has_peers=assignments.has_peers),
         }
     else:
-        # If two clusters shared their endpoints, Envoy would wait for them to be sent again.
-        endpoints = name_of(service, lane, variant)
         fields = policy.envoy_cluster_policy(variant, name_of(service))
     return {
         "name": name,
@@ -190,17 +192,21 @@ def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Messa
 
 
 def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
-    return {"cluster_name": name, "endpoints": assignments.localities}
+    for_grpc = () if variant_of(name) == HTTP1 else assignments.grpc_localities
+    return {"cluster_name": name, "endpoints": for_grpc or assignments.localities}
 
 
 def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[Assignments]:
     """Encode the localities of a service or a lane."""
     usable = yield from localities_of(records, rule)
     has_peers = sum(len(each.endpoints) for each in usable) > 1
-    return Assignments((yield from _localities(usable)), has_peers)
+    for_grpc: tuple[bytes, ...] = ()
+    if any(any(map(attrgetter("for_grpc"), each.endpoints)) for each in usable):
+        for_grpc = yield from _localities(usable, is_grpc=True)
+    return Assignments((yield from _localities(usable)), has_peers, grpc_localities=for_grpc)
 
 
-def _localities(localities: list[Locality]) -> Steps[tuple[bytes, ...]]:
+def _localities(localities: list[Locality], *, is_grpc: bool = False) -> Steps[tuple[bytes, ...]]:
     """Encode the entries of a ``ClusterLoadAssignment``'s ``endpoints`` field."""
     encoded: list[bytes] = []
     for locality in localities:
@@ -212,7 +218,7 @@ def _localities(localities: list[Locality]) -> Steps[tuple[bytes, ...]]:
         # Concatenating encoded messages merges their fields.
         parts = [encode(_LOCALITY, header)]
         for endpoint in locality.endpoints:
-            parts.append(_endpoint(endpoint))
+            parts.append(_endpoint((endpoint.for_grpc or endpoint) if is_grpc else endpoint))
             yield
         encoded.append(b"".join(parts))
     return tuple(encoded)

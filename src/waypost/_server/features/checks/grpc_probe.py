@@ -44,7 +44,7 @@ def request_of(check: Check) -> bytes:
             b"\x83",  # :method POST
             b"\x87" if check.tls else b"\x86",  # :scheme
             b"\x04" + _text("/grpc.health.v1.Health/Check"),  # :path
-            b"\x01" + _text(authority),  # :authority
+            b"\x01" + _text(check.tls_server_name or authority),  # :authority
             b"\x0f\x10" + _text("application/grpc"),  # content-type
             b"\x00" + _text("te") + _text("trailers"),
         )

@@ -214,7 +214,13 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
     try:
         target = urldefrag(urljoin(check.target, quote(location, _IN_URLS))).url
         before, after = urlsplit(check.target), urlsplit(target)
-        is_trusted, is_absolute = _is_same_server(before, after), bool(urlsplit(location).netloc)
+        is_absolute = bool(urlsplit(location).netloc)
+        # A server builds redirects from ``Host``, which may be a name that DNS does not know.
+        host = next((value for name, value in check.headers.items() if name.lower() == "host"), "")
+        if after.scheme == before.scheme and after.netloc in (host, f"{host}:{before.port}"):
+            after = after._replace(netloc=before.netloc)
+            target, is_absolute = after.geturl(), False
+        is_trusted = _is_same_server(before, after)
     except ValueError:
         return None
     headers = {

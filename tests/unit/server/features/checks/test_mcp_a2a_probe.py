@@ -10,12 +10,13 @@ from waypost._protocol import health_checks
 from waypost._protocol.mcp_a2a.descriptions import as_meta
 from waypost._server.features.checks.http_probe import HttpResponseReader, request_of
 from waypost._server.features.checks.mcp_a2a_probe import judge
+from waypost.model import Instance
 
 PACKAGE = {"registryType": "pypi", "identifier": "x", "transport": {"type": "stdio"}}
 
 
 def probe(*responses: str) -> tuple[str, list[bytes]]:
-    (check,) = complete_checks([Check(mcp="/mcp")], "10.0.0.1", 80)
+    (check,) = complete_checks([Check(mcp="/mcp")], Instance("tools", "a", "10.0.0.1", 80))
     requests = []
     for response in responses:
         requests.append(request_of(check))

@@ -1,0 +1,93 @@
+"""Tests of the port, the ``Host`` and the TLS name of calls."""
+
+import asyncio
+import ssl
+from pathlib import Path
+
+import grpc
+import pytest
+
+import waypost
+from tests.support.callers import CALLERS, caller
+from tests.support.ports import free_port
+from tests.support.replicas import certified, replicas
+
+pytestmark = pytest.mark.usefixtures("waypost_registry")
+EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
+
+
+@EVERY_CALLER
+async def test_each_attempt_has_the_host_of_its_instance(name: str) -> None:
+    async with replicas(count=2) as servers:
+        named, numeric = servers.ports
+        listed = f"static:orders=localhost:{named},127.0.0.1:{numeric}"
+        hosts = {named: f"localhost:{named}", numeric: "orders"}
+        async with caller(name, waypost.Balancer(listed, policy="round_robin")) as call:
+            for faults in ([], [], ["503"], [], ["503"]):
+                servers.faults = faults
+                response = await call("GET", "http://orders/")
+                assert f"host: {hosts[servers.requests[-1]]}\r" in response.text
+
+
+@EVERY_CALLER
+async def test_named_instance_keeps_the_headers_of_the_caller(name: str) -> None:
+    async with replicas(count=1) as servers:
+        own = f"localhost:{servers.ports[0]}"
+        async with caller(name, waypost.Balancer(f"static:orders={own}")) as call:
+            chosen = await call("GET", "http://orders/", None, {"Host": "mine"})
+            servers.faults = [f"http://{own}/next"]
+            redirected = await call("GET", "http://orders/", None, {"Authorization": "secret"})
+
+    assert "host: mine\r" in chosen.text
+    assert redirected.text.startswith("get /next")
+    assert "authorization: secret" in redirected.text
+    assert f"host: {own}\r" in redirected.text
+
+
+@EVERY_CALLER
+async def test_registrant_cannot_choose_the_name_of_an_https_call(
+    name: str, tmp_path: Path
+) -> None:
+    ca, pem = certified("localhost", tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(pem)
+    async with replicas(count=1, tls=tls) as servers, waypost.connect() as registry:
+        port = servers.ports[0]
+        await registry.register("orders", host="localhost", port=port, meta={"scheme": "https"})
+        async with caller(name, waypost.Balancer(registry), ca=str(ca)) as call:
+            assert (await call("GET", "http://orders/")).status == 200
+            # The open connection was verified for another name, so it must not be reused.
+            with pytest.raises(Exception, match="match"):
+                await call("GET", "https://orders/")
+
+
+@EVERY_CALLER
+async def test_url_selects_a_named_port(name: str) -> None:
+    async with replicas(count=2) as servers, waypost.connect() as registry:
+        main, admin = servers.ports
+        await registry.register("orders", port=main, ports={"admin": admin})
+        async with caller(name, waypost.Balancer(registry)) as call:
+            for host in ("orders", f"orders.waypost:{admin}", "orders.waypost:1"):
+                await call("GET", f"http://{host}/")
+
+    assert servers.requests == [main, admin, main]
+
+
+async def test_grpc_uses_the_port_named_grpc() -> None:
+    server, port = grpc.aio.server(), free_port()
+    server.add_insecure_port(f"127.0.0.1:{port}")
+    await server.start()
+    try:
+        async with waypost.connect() as registry:
+            await registry.register("orders", port=free_port(), ports={"grpc": port})
+            balancer = waypost.Balancer(registry)
+            async with waypost.grpc.aio.channel("orders", balancer) as channel:
+                with pytest.raises(grpc.RpcError, match="UNIMPLEMENTED"):
+                    await channel.unary_unary("/shop.Orders/Missing")(b"")
+            with (
+                waypost.grpc.channel("orders", balancer) as blocking,
+                pytest.raises(grpc.RpcError, match="UNIMPLEMENTED"),
+            ):
+                await asyncio.to_thread(blocking.unary_unary("/shop.Orders/Missing"), b"")
+    finally:
+        await server.stop(None)
