@@ -73,14 +73,18 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 def checks_for(
-    instance: Instance, given: Sequence[Check] | None
+    instance: Instance, given: Sequence[Check] | None, name: str = ""
 ) -> tuple[health_checks.Check, ...] | None:
     """Return the checks to register for an instance, or None to keep its existing checks.
+
+    ``name`` is the service's name without the default namespace, as its consumers write it.
 
     Raises:
         Invalid: A check is invalid.
     """
-    checks = None if given is None else complete_checks(given, instance)
+    checks = None
+    if given is not None:
+        checks = complete_checks(given, replace(instance, service=name or instance.service))
     if FIRST_KEYS.isdisjoint(instance.meta):
         return checks
     from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks

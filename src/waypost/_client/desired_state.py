@@ -72,6 +72,7 @@ class DesiredInstance:
         "instance",
         "is_denial_final",
         "missed_at",
+        "name",
         "newer",
         "session",
         "short_name",
@@ -96,6 +97,8 @@ class DesiredInstance:
         """
         self.has_default_host = instance.host == HOST_TO_FIND
         self.has_default_id = False
+        self.name = instance.service
+        """The service's name in the program, which its checks send as ``Host``."""
         self.short_name = ""
         """The service's name in the program, if the first connection may change its full name."""
         self.session = session
@@ -421,7 +424,7 @@ def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregiste
         register = Register(instance, desired.session, "critical", desired.why_unable)
     else:
         register = Register(instance, desired.session, desired.health, desired.why)
-    checks = checks_for(instance, desired.checks)
+    checks = checks_for(instance, desired.checks, desired.name)
     return register if checks is None else RegisterChecked(register, checks)
 
 

@@ -401,6 +401,7 @@ class RegistrationRequest:
         is_reached = session.registers and await self._is_reached()
         desired = self._desired = session.begin(
             renamed(self._instance, session.namespace.qualify(self._name)),
+            name=self._name,
             ttl_ms=self._ttl_ms,
             grace_ms=self._grace_ms,
             health=self._health,

@@ -119,6 +119,7 @@ class ClientSession:
         self,
         instance: Instance,
         *,
+        name: str,
         ttl_ms: int,
         grace_ms: int,
         health: Health,
@@ -132,7 +133,7 @@ class ClientSession:
         """
         self._requests.check_open()
         desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
-        desired.has_default_id = has_default_id
+        desired.name, desired.has_default_id = name, has_default_id
         self.desired_state.add(desired)
         self._complete(desired)
         if not self.registers:

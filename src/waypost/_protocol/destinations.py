@@ -68,6 +68,6 @@ def _port_of(instance: Instance, wanted: WantedPort) -> tuple[int, bool]:
 
 
 def host_of(service: str) -> str:
-    """Return the host that consumers in a service's namespace call, or "" if no URL can have it."""
-    host = dotted_name(split_lane(service.lower())[0]).partition(".service.")[0].removeprefix("/")
+    """Return the host by which consumers call a service, or "" if no URL can have it."""
+    host = dotted_name(split_lane(service.lower())[0]).removeprefix("/")
     return host if _DNS_NAME.fullmatch(host) else ""

@@ -13,7 +13,7 @@ from waypost.errors import Invalid
 
 
 def at(host: str, port: int) -> waypost.Instance:
-    return waypost.Instance("team/orders", "a", host, port)
+    return waypost.Instance("orders", "a", host, port)
 
 
 def targets_of(*checks: Check, host: str = "10.0.0.1") -> list[tuple[str, str, str]]:
@@ -63,7 +63,7 @@ def test_check_has_the_destination_of_a_call(host: str, name: str) -> None:
 async def test_check_follows_a_redirect_to_the_service_name(address: str) -> None:
     async with (
         replicas("http://c4.invalid/health/", count=1) as servers,
-        waypost.connect(address, cache_dir=None) as registry,
+        waypost.connect(address, cache_dir=None, namespace="team") as registry,
         registry.register("c4.invalid", port=servers.ports[0], checks=[Check(http="/health")]),
     ):
         async for change in registry.watch("c4.invalid"):

@@ -43,8 +43,8 @@ RECORDS = [
 ]
 
 
-def read(kind: str, name: str = "orders", service: str = "orders") -> Any:
-    resource = encode_resource(kind, name, service, at_once(assignments_of(RECORDS, None)))
+def read(kind: str, name: str = "orders", service: str = "orders", records: Any = RECORDS) -> Any:
+    resource = encode_resource(kind, name, service, at_once(assignments_of(records, None)))
     response = discovery_pb2.DiscoveryResponse.FromString(
         b"".join(encode_sotw(Response(kind, "1", [resource]), "v"))
     )
@@ -52,6 +52,16 @@ def read(kind: str, name: str = "orders", service: str = "orders") -> Any:
     message = CLASSES[kind]()
     assert packed.Unpack(message)
     return message
+
+
+@pytest.mark.parametrize(("variant", "port"), [("", 80), (":h2", 90), (":grpc", 90)])
+def test_grpc_calls_get_the_named_port_once(variant: str, port: int) -> None:
+    records = [record("a", ports={"grpc": 90}), record("b", port=81, ports={"grpc": 90})]
+
+    (locality,) = read(EDS, f"orders{variant}", records=records).endpoints
+
+    ports = [each.endpoint.address.socket_address.port_value for each in locality.lb_endpoints]
+    assert ports == [port, 81]
 
 
 def test_listener_has_routes_and_the_router_filter() -> None:
@@ -75,12 +85,12 @@ def test_default_route_leads_to_the_cluster() -> None:
     assert route.route.cluster == "orders.service.team-a.ns:grpc"
 
 
-@pytest.mark.parametrize(("variant", "endpoints"), [("", ""), (":h2", ":h2"), (":grpc", "")])
-def test_cluster_gets_its_endpoints_over_ads(variant: str, endpoints: str) -> None:
+@pytest.mark.parametrize("variant", ["", ":h2", ":grpc"])
+def test_cluster_gets_its_endpoints_over_ads(variant: str) -> None:
     cluster = read(CDS, f"orders.service.team-a.ns{variant}", "team-a/orders")
 
     assert cluster.type == cluster_pb2.Cluster.EDS
-    assert cluster.eds_cluster_config.service_name == f"orders.service.team-a.ns{endpoints}"
+    assert cluster.eds_cluster_config.service_name == f"orders.service.team-a.ns{variant}"
     assert cluster.eds_cluster_config.eds_config.HasField("ads")
 
 
