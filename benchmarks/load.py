@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.servers import processor_s
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Register
 from waypost._protocol.frames import encode_frame
 from waypost.model import Instance
@@ -53,7 +53,7 @@ def registrations(
     def handshake(number: int) -> bytes:
         name = f"load-{tag}-{number}"
         hello = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load", name, token)))
-        attach = wire.AttachSession(name, 60_000, 60_000)
+        attach = provider_wire.AttachSession(name, 60_000, 60_000)
         return hello + encode_frame(wire.ATTACH, 0, wire.encode(attach))
 
     def request(number: int, instances: list[Instance]) -> bytes:

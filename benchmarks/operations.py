@@ -16,7 +16,7 @@ from typing import Any
 
 from dns import message, query
 
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Command, Deregister, PutCheck, PutNode, Register, SetHealth
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, NodeEntry
@@ -127,11 +127,11 @@ LONG_OVER_HTTP = (
 )
 """The paths whose responses grow with the registry."""
 NATIVE: dict[str, tuple[int, object]] = {
-    "attach": (wire.ATTACH, wire.AttachSession("mine", 3_600_000, 0)),
+    "attach": (wire.ATTACH, provider_wire.AttachSession("mine", 3_600_000, 0)),
     "register": (wire.WRITE, [Register(Instance("s0", "one", "127.0.0.1", 9), "mine")]),
     "set health": (wire.WRITE, [SetHealth("s0", "one", "warning")]),
-    "verify": (wire.VERIFY, wire.Verify("s0", "one")),
-    "drain": (wire.DRAIN, wire.Drain("s0", "one", 0)),
+    "verify": (wire.VERIFY, provider_wire.Verify("s0", "one")),
+    "drain": (wire.DRAIN, provider_wire.Drain("s0", "one", 0)),
     "deregister": (wire.WRITE, [Deregister("s0", "one")]),
     "detach": (wire.DETACH, "mine"),
     "resolve": (wire.RESOLVE, wire.Resolve("ten")),
@@ -215,7 +215,9 @@ class ApiClients:
             elif frame_id == self._last_id and not has_more:
                 break
         if reported == wire.OUTCOMES:
-            assert all(type(each) is int for each in wire.decode_outcomes(body).outcomes), body
+            assert all(
+                type(each) is int for each in provider_wire.decode_outcomes(body).outcomes
+            ), body
         if kind == wire.WATCH:
             self._socket.sendall(encode_frame(wire.UNWATCH, frame_id))
             self.native(wire.PING, None)

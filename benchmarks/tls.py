@@ -24,7 +24,7 @@ from benchmarks.clusters import NAMES, OurCluster, wait_for
 from benchmarks.servers import PYTHON
 from waypost._client.admin import read_status, request_access
 from waypost._client.connection import ClientOrigin, open_connection
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, wire
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.transport.fd_limits import raise_files_max
 
@@ -157,7 +157,7 @@ async def _revocation_ms(admin: str) -> float:
     registry = parse_connection_string(run_waypost("allow", "gone", "--server", admin))
     opened = [await open_connection(each, 5, ClientOrigin(registry)) for each in registry.addresses]
     began = time.monotonic()
-    await request_access(admin, wire.AccessRequest("revoke", "gone"))
+    await request_access(admin, admin_wire.AccessRequest("revoke", "gone"))
     await asyncio.gather(*(connection.closed for connection in opened))
     return (time.monotonic() - began) * 1000
 

@@ -7,7 +7,7 @@ from typing import Any
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import TIMEOUT_S
 from waypost._client.connection import error_of
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import ClientCommand, Outcome, Refused, Register
 from waypost._protocol.frames import Frame, FrameReader, encode_frame
 from waypost.model import Instance
@@ -93,9 +93,9 @@ class Peer:
         self.send_frame(kind, self._last_id, body)
         return self._last_id
 
-    async def write(self, *commands: ClientCommand) -> wire.Outcomes:
+    async def write(self, *commands: ClientCommand) -> provider_wire.Outcomes:
         frame_id = self.request(wire.WRITE, list(commands))
-        return wire.decode_outcomes(await self.receive(wire.OUTCOMES, frame_id))
+        return provider_wire.decode_outcomes(await self.receive(wire.OUTCOMES, frame_id))
 
     async def register(self, service: str, instance_id: str, session: str = "", **more: Any) -> int:
         """Register, and return the incarnation."""
@@ -104,8 +104,10 @@ class Peer:
 
     async def attach(self, session: str, *, ttl_ms: int = 9_000, grace_ms: int = 2_000) -> int:
         """Attach a session, and return its attachment."""
-        frame_id = self.request(wire.ATTACH, wire.AttachSession(session, ttl_ms, grace_ms))
-        return number(wire.decode_outcomes(await self.receive(wire.OUTCOMES, frame_id)).outcomes[0])
+        frame_id = self.request(wire.ATTACH, provider_wire.AttachSession(session, ttl_ms, grace_ms))
+        return number(
+            provider_wire.decode_outcomes(await self.receive(wire.OUTCOMES, frame_id)).outcomes[0]
+        )
 
     async def resolve(self, service: str) -> wire.Resolved:
         frame_id = self.request(wire.RESOLVE, wire.Resolve(service))
@@ -186,7 +188,7 @@ def number(outcome: Outcome) -> int:
     return outcome
 
 
-def refusal(outcomes: wire.Outcomes) -> Refused:
+def refusal(outcomes: provider_wire.Outcomes) -> Refused:
     """Return the refusal of a write's only command."""
     (outcome,) = outcomes.outcomes
     assert isinstance(outcome, Refused), outcome

@@ -10,7 +10,7 @@ from tests.support.ports import free_ports
 from tests.support.processes import NodeProcess
 from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._client.connection import error_of
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, wire
 from waypost._protocol.frames import Frame, FrameReader, encode_frame
 from waypost._protocol.host_port import split_host_port
 from waypost.errors import WaypostError
@@ -80,13 +80,13 @@ class ClusterProcesses:
     def addresses(self) -> list[str]:
         return [node.address for node in self.nodes.values()]
 
-    async def state(self) -> wire.ClusterState:
+    async def state(self) -> admin_wire.ClusterState:
         """Return the cluster's state according to the first node that responds."""
 
-        async def first_response() -> wire.ClusterState | None:
+        async def first_response() -> admin_wire.ClusterState | None:
             for node in self.running:
                 with contextlib.suppress(OSError, WaypostError):
-                    return await request(node.address, wire.ClusterRequest("status"))
+                    return await request(node.address, admin_wire.ClusterRequest("status"))
             return None
 
         return await wait_until(first_response, "a node reports the cluster's state")
@@ -114,15 +114,15 @@ class ClusterProcesses:
             if await self.leader() is not leader:
                 return True
             with contextlib.suppress(OSError, WaypostError):
-                await request(leader.address, wire.ClusterRequest("transfer"))
+                await request(leader.address, admin_wire.ClusterRequest("transfer"))
             return False
 
         await wait_until(is_transferred, f"{leader.name} is no longer the leader")
 
-    async def wait_for_members(self, names: str) -> wire.ClusterState:
+    async def wait_for_members(self, names: str) -> admin_wire.ClusterState:
         """Wait until exactly these nodes vote, all of them are reachable, and one is the leader."""
 
-        async def complete_state() -> wire.ClusterState | None:
+        async def complete_state() -> admin_wire.ClusterState | None:
             state = await self.state()
             voters = [member for member in state.members if member.votes]
             is_complete = sorted(member.name for member in voters) == sorted(names)
@@ -178,9 +178,9 @@ async def request_once(address: str, kind: int, body: object) -> bytes:
             return await connection.request(kind, 2, wire.encode(body))
 
 
-async def request(address: str, body: wire.ClusterRequest) -> wire.ClusterState:
+async def request(address: str, body: admin_wire.ClusterRequest) -> admin_wire.ClusterState:
     """Send a cluster request to one node."""
-    return wire.decode_cluster_state(await request_once(address, wire.CLUSTER, body))
+    return admin_wire.decode_cluster_state(await request_once(address, wire.CLUSTER, body))
 
 
 async def linearizable(address: str, service: str) -> set[str]:

@@ -12,7 +12,7 @@ from tests.support.tcp import tcp_server
 from waypost._client.core import ClientCore
 from waypost._client.options import ConnectOptions
 from waypost._client.registry import Registry
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.commands import Outcome, Register
 from waypost._protocol.frames import FrameReader, encode_frame
@@ -152,15 +152,15 @@ async def client_and_node() -> AsyncIterator[tuple[Registry, ScriptedNode]]:
 
 def registers_all(peer: Peer, frame_id: int, body: bytes) -> None:
     """Respond to a WRITE by accepting every command. Registrations get incarnation 7."""
-    commands = wire.decode_write(body)
+    commands = provider_wire.decode_write(body)
     peer.node.revision += 1
     outcomes: list[Outcome] = [7 if isinstance(c, Register) else 0 for c in commands]
-    peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(peer.node.revision, outcomes))
+    peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(peer.node.revision, outcomes))
 
 
 def attaches(peer: Peer, frame_id: int, body: bytes) -> None:
     """Respond to an ATTACH or DETACH without listing the session's instances."""
-    peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(peer.node.revision, [1]))
+    peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(peer.node.revision, [1]))
 
 
 def attaches_holding(*holds: tuple[str, str, int]) -> Responder:
@@ -168,6 +168,6 @@ def attaches_holding(*holds: tuple[str, str, int]) -> Responder:
 
     def respond(peer: Peer, frame_id: int, body: bytes) -> None:
         held = [wire.Holding(*each) for each in holds]
-        peer.send(wire.OUTCOMES, frame_id, wire.Attached(peer.node.revision, [1], held))
+        peer.send(wire.OUTCOMES, frame_id, provider_wire.Attached(peer.node.revision, [1], held))
 
     return respond

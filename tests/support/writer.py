@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from tests.support.process_cluster import RawConnection
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Register
 from waypost.errors import WaypostError
 from waypost.model import Instance
@@ -65,7 +65,7 @@ class Writer:
                 self._connection = await RawConnection.open(address, self._client_id)
             write = wire.encode([Register(instance)])
             response = await self._connection.request(wire.WRITE, number + 1, write)
-        (outcome,) = wire.decode_outcomes(response).outcomes
+        (outcome,) = provider_wire.decode_outcomes(response).outcomes
         assert isinstance(outcome, int), outcome
         self.acknowledged.append(instance.id)
 

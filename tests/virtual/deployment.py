@@ -39,12 +39,13 @@ from tests.virtual.programs import (
 )
 from tests.virtual.world import current_world
 from waypost._client.admin import request_access, request_cluster, request_configuration
+from waypost._protocol.admin_wire import AccessRequest, ClusterRequest
 from waypost._protocol.commands import Apply
 from waypost._protocol.configuration import ConfigurationRequest
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.provider_wire import Drained
 from waypost._protocol.trust_rules import TrustRule
-from waypost._protocol.wire import AccessRequest, ClusterRequest, Drained
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.operator_token import operator_token
 from waypost.errors import WaypostError

@@ -20,8 +20,9 @@ from waypost._cli.options import duration, is_given, json_option, server_option,
 from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
+from waypost._protocol.admin_wire import AccessRequest, AccessState, IdentityView
 from waypost._protocol.connection_string import connection_text, parse_connection_string
-from waypost._protocol.credentials import SECRET_BYTES
+from waypost._protocol.credentials import SECRET_BYTES, validate_token
 from waypost._protocol.identities import (
     WITHOUT_TOKEN,
     Grants,
@@ -30,9 +31,7 @@ from waypost._protocol.identities import (
     sha256_of_name,
     token_of,
     validate_identity_name,
-    validate_token,
 )
-from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
 from waypost.errors import Rejected
 
 _MODES: Final = {

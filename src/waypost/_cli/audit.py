@@ -12,7 +12,7 @@ from waypost._cli.client_calls import run
 from waypost._cli.options import duration, json_option, server_option
 from waypost._cli.terminal import visible_json
 from waypost._client.admin import read_audit, request_access, request_cluster
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, wire
 from waypost._protocol.connection_string import connection_text, parse_connection_string
 from waypost._protocol.json_views import AUDIT_GAPS
 from waypost.errors import Rejected
@@ -82,7 +82,7 @@ def _shown(did: dict[str, object]) -> tuple[str, str, str]:
 
 async def _compare(ago_ms: int, server: str) -> int:
     """Report the revisions at which a node's audit log differs from that of most other nodes."""
-    cluster = await request_cluster(server, wire.ClusterRequest("status"))
+    cluster = await request_cluster(server, admin_wire.ClusterRequest("status"))
     trails, skipped = await _read_all(cluster.members, ago_ms, server)
     # Each node is queried at a slightly different time, so the logs can start at different
     # revisions. Compare only the revisions that all logs cover.
@@ -119,7 +119,7 @@ async def _compare(ago_ms: int, server: str) -> int:
 
 
 async def _read_all(
-    members: list[wire.MemberView], ago_ms: int, server: str
+    members: list[admin_wire.MemberView], ago_ms: int, server: str
 ) -> tuple[dict[str, dict[int, bytes]], dict[str, str]]:
     """Return the digests of each node's audit log, and the reason for each skipped node."""
     registry = parse_connection_string(server)
@@ -133,7 +133,7 @@ async def _read_all(
         node = connection_text(registry.token, addresses, registry.fingerprint)
         # Send a request only for its side effect: the node applies all committed log entries
         # before it responds, which brings its audit log up to date.
-        await request_access(node, wire.AccessRequest("list"))
+        await request_access(node, admin_wire.AccessRequest("list"))
         try:
             trails[member.name] = await _digests(node, ago_ms)
         except Rejected:

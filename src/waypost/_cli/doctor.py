@@ -26,12 +26,13 @@ from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.extras import require_server
 from waypost._client.host_names import server_names, try_each
 from waypost._consensus.storage.files import open_file, sync_file, write_at
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, wire
 from waypost._protocol.addresses import Address, parse_addresses
+from waypost._protocol.admin_wire import ClusterRequest, ClusterState
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.identities import WARN_OF_END_MS
+from waypost._protocol.credentials import WARN_OF_END_MS
 from waypost._protocol.problems import CLOCK_POOR_S
-from waypost._protocol.wire import ClusterRequest, ClusterState, NodeStatus
+from waypost._protocol.wire import NodeStatus
 from waypost._server.transport.operator_socket import (
     find_operator_connection_string,
     operator_connection_string,
@@ -497,7 +498,7 @@ async def _member_list(connection: Connection) -> ClusterState | None:
     with contextlib.suppress(TimeoutError, WaypostError):
         async with asyncio.timeout(TIMEOUT_S):
             body = await connection.request(wire.CLUSTER, wire.encode(ClusterRequest("status")))
-            return wire.decode_cluster_state(body)
+            return admin_wire.decode_cluster_state(body)
     return None
 
 

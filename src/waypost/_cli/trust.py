@@ -9,10 +9,10 @@ from waypost._cli.client_calls import run
 from waypost._cli.options import duration, json_option, pair, server_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
+from waypost._protocol.admin_wire import AccessRequest, Ended
 from waypost._protocol.claims import NAME
 from waypost._protocol.identities import Grants, grants_text
 from waypost._protocol.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
-from waypost._protocol.wire import AccessRequest, Ended
 
 
 @click.group(short_help="Let workloads log in with their platform's identity.")

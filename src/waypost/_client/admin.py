@@ -10,9 +10,13 @@ from typing import Final
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.failover import unreachable
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, wire
 from waypost._protocol.addresses import Address
-from waypost._protocol.configuration import ConfigurationRequest, ConfigurationResult
+from waypost._protocol.configuration import (
+    ConfigurationRequest,
+    ConfigurationResult,
+    decode_configuration_result,
+)
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.ip import is_loopback
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
@@ -29,15 +33,17 @@ The value exceeds the sum of the node's own timeouts, whose errors name the step
 """
 
 
-async def request_cluster(server: str, request: wire.ClusterRequest) -> wire.ClusterState:
+async def request_cluster(
+    server: str, request: admin_wire.ClusterRequest
+) -> admin_wire.ClusterState:
     """Read or change the cluster membership."""
     body = await _request(server, wire.CLUSTER, request, see="waypost cluster status")
-    return wire.decode_cluster_state(body)
+    return admin_wire.decode_cluster_state(body)
 
 
-async def request_access(server: str, request: wire.AccessRequest) -> wire.AccessState:
+async def request_access(server: str, request: admin_wire.AccessRequest) -> admin_wire.AccessState:
     """Read or change identities and their grants."""
-    return wire.decode_access_state(
+    return admin_wire.decode_access_state(
         await _request(server, wire.ACCESS, request, see="waypost list identities")
     )
 
@@ -45,7 +51,7 @@ async def request_access(server: str, request: wire.AccessRequest) -> wire.Acces
 async def request_configuration(server: str, request: ConfigurationRequest) -> ConfigurationResult:
     """Compare, apply or export a configuration."""
     body = await _request(server, wire.CONFIGURE, request, see="waypost diff")
-    return wire.decode_configuration_result(body)
+    return decode_configuration_result(body)
 
 
 async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:

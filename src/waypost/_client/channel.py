@@ -34,7 +34,7 @@ from waypost._client.options import ConnectOptions
 from waypost._client.rng import random
 from waypost._client.thread import CLOSED
 from waypost._protocol.addresses import Address, parse_addresses
-from waypost._protocol.identities import WARN_OF_END_MS
+from waypost._protocol.credentials import WARN_OF_END_MS
 from waypost.errors import (
     CutOff,
     Invalid,

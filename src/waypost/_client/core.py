@@ -38,11 +38,11 @@ from waypost._client.session import ClientSession
 from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_client
 from waypost._client.traffic import TrafficReporter
 from waypost._client.write_sender import WriteSender
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._protocol.commands import Refused, ServiceCommand
-from waypost._protocol.readiness import ReadyRequest, ReadyStatus
-from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
+from waypost._protocol.readiness import ReadyRequest, ReadyStatus, decode_ready_status
+from waypost._protocol.rollouts import RolloutRequest, RolloutStatus, decode_rollout_status
 from waypost._protocol.static_instances import parse_static
 from waypost.errors import TimedOut, Unavailable, WaypostError
 from waypost.model import (
@@ -278,13 +278,13 @@ class ClientCore:
     async def rollout(self, request: RolloutRequest) -> RolloutStatus:
         """Control a service's rollout, and return its status."""
         request = replace(request, service=await self.full_name(request.service))
-        return wire.decode_rollout_status(await self.requests.send(wire.ROLLOUT, lambda: request))
+        return decode_rollout_status(await self.requests.send(wire.ROLLOUT, lambda: request))
 
     @on_client_loop
     async def readiness(self, request: ReadyRequest) -> ReadyStatus:
         """Return the registry's current verdict on an instance, which is never cached."""
         request = replace(request, service=await self.full_name(request.service))
-        return wire.decode_ready_status(await self.requests.send(wire.READY, lambda: request))
+        return decode_ready_status(await self.requests.send(wire.READY, lambda: request))
 
     @on_client_loop
     async def report_attempts(self, report: AttemptReport, timeout_s: float) -> ReportReceipt:
@@ -304,7 +304,7 @@ class ClientCore:
     @on_client_loop
     async def remove_machine(self, name: str) -> None:
         """Remove the machine of a dead agent, together with its services."""
-        report = wire.AgentReport(name, "", is_leaving=True)
+        report = agent_wire.AgentReport(name, "", is_leaving=True)
         await self.requests.send(wire.AGENT_REPORT, lambda: report)
 
     def note_crash(self, crash: str) -> None:

@@ -9,8 +9,11 @@ import msgspec
 
 from waypost._client.rng import random
 from waypost._protocol import wire
-from waypost._protocol.credentials import without_misplaced_secret
-from waypost._protocol.trust_rules import RENEWAL_GRACE_MS, validate_jwt_size
+from waypost._protocol.credentials import (
+    RENEWAL_GRACE_MS,
+    validate_jwt_size,
+    without_misplaced_secret,
+)
 from waypost.errors import Unauthenticated, WaypostError
 
 log = logging.getLogger("waypost.client")

@@ -25,7 +25,7 @@ from waypost._client.desired_state import DesiredInstance, RegistrationState, re
 from waypost._client.own_host import random_id
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
-from waypost._protocol import wire
+from waypost._protocol import provider_wire
 from waypost._protocol.mcp_a2a.keys import chunks_in
 from waypost.errors import Invalid, Superseded, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
@@ -147,7 +147,7 @@ class Registration:
         await self._until_acknowledged()
 
     @on_client_loop
-    async def drain(self, deadline: float = 10.0) -> wire.Drained:
+    async def drain(self, deadline: float = 10.0) -> provider_wire.Drained:
         """Stop new calls to the instance, and wait until all watching consumers have confirmed.
 
         The instance stays registered. Call ``set_health("passing")`` to undo the drain.
@@ -170,11 +170,11 @@ class Registration:
         return await self._drain(deadline, is_stopping=False)
 
     @on_client_loop
-    async def _drain(self, deadline: float, *, is_stopping: bool) -> wire.Drained:
+    async def _drain(self, deadline: float, *, is_stopping: bool) -> provider_wire.Drained:
         await self._session.settle(self._desired)
         self._session.desired_state.assume(self._desired, "draining", WHY_DRAINING)
         if not self._session.registers:
-            return wire.Drained(0, 0, 0, ())
+            return provider_wire.Drained(0, 0, 0, ())
         instance = self.instance
         try:
             drained = await self._session.drain(
@@ -446,6 +446,6 @@ class RegistrationRequest:
         return True
 
 
-async def drain_to_stop(registration: Registration, deadline_s: float) -> wire.Drained:
+async def drain_to_stop(registration: Registration, deadline_s: float) -> provider_wire.Drained:
     """Drain the instance of a stopping provider, without a wait if it is its service's last one."""
     return await registration._drain(deadline_s, is_stopping=True)  # pyright: ignore[reportPrivateUsage]

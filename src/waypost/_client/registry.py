@@ -48,7 +48,7 @@ from waypost._client.thread import (
     client_loop_of,
     on_client_loop,
 )
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import (
     Deregister,
     OperatorValues,
@@ -290,7 +290,9 @@ class Registry:
             await self._core.write(Deregister(service, id))
 
     @on_client_loop
-    async def drain(self, service: ServiceName, id: str, deadline: float = 10.0) -> wire.Drained:
+    async def drain(
+        self, service: ServiceName, id: str, deadline: float = 10.0
+    ) -> provider_wire.Drained:
         """Stop new calls to an instance, and wait until all watching consumers have confirmed.
 
         Consumers that poll or cache, such as DNS and Spring clients, are not counted. The instance
@@ -908,7 +910,7 @@ class Registry:
         )
 
     @on_client_loop
-    async def checks(self, service: ServiceName) -> wire.Checked:
+    async def checks(self, service: ServiceName) -> provider_wire.Checked:
         """Return the latest health check results of a service's instances and their nodes.
 
         Args:
@@ -923,7 +925,7 @@ class Registry:
             Unavailable: The registry did not respond in time.
         """
         service = await self._core.full_name(service)
-        return wire.decode_checked(await self._requests.send(wire.CHECKS, lambda: service))
+        return provider_wire.decode_checked(await self._requests.send(wire.CHECKS, lambda: service))
 
     def service(
         self,

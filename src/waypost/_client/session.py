@@ -34,7 +34,7 @@ from waypost._client.own_host import current_host, default_id, warn_about_loopba
 from waypost._client.request_sender import RequestSender
 from waypost._client.thread import ClientLoop
 from waypost._client.write_sender import WriteSender, Written
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Refused
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.ip import is_loopback
@@ -201,13 +201,13 @@ class ClientSession:
         incarnation: int = 0,
         *,
         is_stopping: bool = False,
-    ) -> wire.Drained:
+    ) -> provider_wire.Drained:
         """Drain an instance. A nonzero ``incarnation`` must match the registered incarnation."""
-        request = wire.Drain(
+        request = provider_wire.Drain(
             service, instance_id, round(deadline_s * 1000), incarnation, is_stopping
         )
         body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
-        drained = wire.decode_drained(body)
+        drained = provider_wire.decode_drained(body)
         self.channel.saw(drained.revision)
         await self.show(service)
         return drained
@@ -282,14 +282,16 @@ class ClientSession:
             return False
         if self._loop.time() < self._verify_from:
             return False
-        body = wire.encode(wire.Verify(instance.service, instance.id))
-        verified = wire.Verified(False, "not checked", "")
+        body = wire.encode(provider_wire.Verify(instance.service, instance.id))
+        verified = provider_wire.Verified(False, "not checked", "")
         for after_s in VERIFY_AFTER_S:
             await asyncio.sleep(after_s)
             if desired.state != "registered" or self._connection is None:
                 return False
             try:
-                verified = wire.decode_verified(await self._connection.request(wire.VERIFY, body))
+                verified = provider_wire.decode_verified(
+                    await self._connection.request(wire.VERIFY, body)
+                )
             except WaypostError as error:
                 log.debug("Could not verify that %s is reachable. %s", instance.id, error)
                 return False
@@ -396,7 +398,7 @@ class ClientSession:
 
     def _attach(self, connection: Connection, lease_ms: tuple[int, int]) -> None:
         self._requested_ms, connection.lease_ms = lease_ms, lease_ms[0]
-        body = wire.encode(wire.AttachSession(self._session_id, *lease_ms))
+        body = wire.encode(provider_wire.AttachSession(self._session_id, *lease_ms))
         self._attaching = connection.start_request(wire.ATTACH, body)
         self._attaching.add_done_callback(partial(self._attached, connection))
 
@@ -405,7 +407,7 @@ class ClientSession:
             response.exception()  # Keep asyncio from logging the error of an earlier connection.
             return
         try:
-            attached = wire.decode_attached(response.result())
+            attached = provider_wire.decode_attached(response.result())
             outcome = attached.outcomes[0]
             if isinstance(outcome, Refused):
                 raise error_of(outcome)

@@ -18,7 +18,7 @@ import msgspec
 from waypost._client.backoff import Retry
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import ClientCommand, Outcome, cost_of
 from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import (
@@ -271,11 +271,11 @@ class WriteSender:
             return  # The batch was already acknowledged or abandoned.
         if kind == wire.OUTCOMES:
             self.retry.succeeded()
-            self._settle(batch, wire.decode_outcomes(body))
+            self._settle(batch, provider_wire.decode_outcomes(body))
         elif connection is self._connection:  # Ignore errors from earlier connections.
             self._failed(batch, error_of(wire.decode_fault(body)))
 
-    def _settle(self, batch: _Batch, outcomes: wire.Outcomes) -> None:
+    def _settle(self, batch: _Batch, outcomes: provider_wire.Outcomes) -> None:
         self._done(batch)
         self._channel.saw(outcomes.revision)
         if len(batch.tags) != len(outcomes.outcomes):

@@ -132,3 +132,7 @@ def _may_hold_secret(url: str) -> bool:
     except ValueError:
         return True
     return bool("@" in parts.netloc or parts.query or _RANDOM_SEGMENT.search(parts.path))
+
+
+decode_configuration_request = msgspec.msgpack.Decoder(ConfigurationRequest).decode
+decode_configuration_result = msgspec.msgpack.Decoder(ConfigurationResult).decode

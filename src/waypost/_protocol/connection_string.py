@@ -20,8 +20,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.addresses import Address, parse_addresses
-from waypost._protocol.credentials import is_random, without_misplaced_secret
-from waypost._protocol.identities import validate_token
+from waypost._protocol.credentials import is_random, validate_token, without_misplaced_secret
 from waypost._protocol.static_instances import is_static
 from waypost.errors import Invalid, Unavailable, redacted
 from waypost.model import validate_namespace

@@ -1,14 +1,37 @@
-"""Encode secrets as text that consists of a type prefix, 256 random bits and a checksum.
+"""The formats and limits of secrets, tokens and JWTs, which both clients and nodes check.
 
+A generated secret is text that consists of a type prefix, 256 random bits and a checksum.
 The encoding uses only letters and digits, so a secret needs no quoting in URLs, shell commands or
 configuration files. Users may supply their own secret, but it must be random. Hashes are not salted
 and guesses are not rate-limited, so randomness is the only protection.
 """
 
 import re
-from typing import Final
+from typing import Final, Literal
 from zlib import crc32
 
+from waypost.errors import Invalid, Unauthenticated
+
+TOKEN_PREFIX: Final = "wpt_"
+INVITE_PREFIX: Final = "wpn_"
+WARN_OF_END_MS: Final = 7 * 86_400_000
+"""How far in advance to warn that a token is about to expire.
+
+A week leaves enough time to rotate the token.
+"""
+AuthMode = Literal["open", "mixed", "enforced"]
+"""The registry's authentication mode.
+
+In mixed mode, nodes must authenticate each other, but authentication is optional for clients.
+"""
+JWT_CHARS_MAX: Final = 4_000
+"""The maximum length of a JWT, which must fit a first frame. Kubernetes needs about 1,000."""
+RENEWAL_GRACE_MS: Final = 20_000
+"""How long the connections of workloads outlive their tokens after a quorum has returned.
+
+No token can be renewed without a quorum. Clients keep trying, at intervals of half this time or
+less. A shorter time would make thousands of clients load a cluster that is already in trouble.
+"""
 SECRET_BYTES: Final = 32
 """The number of random bytes in a generated secret.
 
@@ -57,6 +80,33 @@ def is_random(text: str) -> bool:
         and len(digits) >= HEX_DIGITS_MIN
         and len(set(digits)) >= _DIFFERENT_DIGITS_MIN
     )
+
+
+def validate_token(token: str) -> None:
+    """Check the format of a token.
+
+    Raises:
+        Unauthenticated: A generated token is truncated or mistyped.
+        Invalid: A user-supplied token is too easy to guess.
+    """
+    if token.startswith((TOKEN_PREFIX, INVITE_PREFIX)):
+        if not is_complete(token[: len(TOKEN_PREFIX)], token):
+            raise Unauthenticated("The token is incomplete or contains a typo. Copy it again.")
+    elif not is_random(token):
+        raise Invalid(
+            f"The token is too easy to guess. Use at least {HEX_DIGITS_MIN} random hexadecimal "
+            "digits, such as the output of 'openssl rand -hex 32'.",
+            field="token",
+        )
+
+
+def validate_jwt_size(text: str) -> None:
+    """Raise ``Unauthenticated`` if a JWT is too long."""
+    if len(text) > JWT_CHARS_MAX:
+        raise Unauthenticated(
+            f"The JWT has {len(text)} characters, but the limit is {JWT_CHARS_MAX}. Configure the "
+            "issuer to omit large claims, such as groups."
+        )
 
 
 def without_misplaced_secret(text: str) -> str:

@@ -13,14 +13,18 @@ import re
 from collections.abc import Callable, Collection
 from functools import partial
 from hashlib import sha256
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 
 from waypost._protocol.claims import Claims
-from waypost._protocol.credentials import HEX_DIGITS_MIN, is_complete, is_random, secret_text
+from waypost._protocol.credentials import (
+    TOKEN_PREFIX,
+    AuthMode,
+    secret_text,
+)
 from waypost._protocol.key_names import full_key
-from waypost.errors import Invalid, Unauthenticated, shortened
+from waypost.errors import Invalid, shortened
 from waypost.model import (
     is_lane,
     namespace_of,
@@ -63,20 +67,6 @@ ANY_NAMESPACE: Final = "*/"
 EVERYTHING: Final = "*/*"
 """The pattern for all services or keys of all namespaces."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-
-TOKEN_PREFIX: Final = "wpt_"
-INVITE_PREFIX: Final = "wpn_"
-WARN_OF_END_MS: Final = 7 * 86_400_000
-"""How far in advance to warn that a token is about to expire.
-
-A week leaves enough time to rotate the token.
-"""
-
-AuthMode = Literal["open", "mixed", "enforced"]
-"""The registry's authentication mode.
-
-In mixed mode, nodes must authenticate each other, but authentication is optional for clients.
-"""
 
 
 class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -365,21 +355,3 @@ def sha256_of_name(name: str) -> bytes:
     prefixed with the byte 0xFF, which cannot occur in a UTF-8 encoded token.
     """
     return sha256(b"\xff" + name.encode()).digest()
-
-
-def validate_token(token: str) -> None:
-    """Check the format of a token.
-
-    Raises:
-        Unauthenticated: A generated token is truncated or mistyped.
-        Invalid: A user-supplied token is too easy to guess.
-    """
-    if token.startswith((TOKEN_PREFIX, INVITE_PREFIX)):
-        if not is_complete(token[: len(TOKEN_PREFIX)], token):
-            raise Unauthenticated("The token is incomplete or contains a typo. Copy it again.")
-    elif not is_random(token):
-        raise Invalid(
-            f"The token is too easy to guess. Use at least {HEX_DIGITS_MIN} random hexadecimal "
-            "digits, such as the output of 'openssl rand -hex 32'.",
-            field="token",
-        )

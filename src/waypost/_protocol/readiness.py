@@ -51,3 +51,7 @@ class ReadyStatus(msgspec.Struct, frozen=True):
 def is_readiness_url(url: str) -> bool:
     """Return True if a URL or a path reports readiness, so that it cannot also decide health."""
     return PROBE_PATH in url or READY_PREFIX in url
+
+
+decode_ready = msgspec.msgpack.Decoder(ReadyRequest).decode
+decode_ready_status = msgspec.msgpack.Decoder(ReadyStatus).decode

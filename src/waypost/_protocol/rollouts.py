@@ -125,3 +125,7 @@ class RolloutList(msgspec.Struct, frozen=True):
     """The active rollouts, and then those that have ended. Both are sorted by service."""
     has_more: bool
     """True if the list was too long and is incomplete."""
+
+
+decode_rollout = msgspec.msgpack.Decoder(RolloutRequest).decode
+decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode

@@ -22,7 +22,7 @@ from waypost._protocol.claims import (
 )
 from waypost._protocol.identities import Grants, validate_grants
 from waypost._protocol.ip import is_loopback
-from waypost.errors import Invalid, Unauthenticated
+from waypost.errors import Invalid
 from waypost.model._limits import NODE_CHARS_MAX
 
 RULES_MAX: Final = 64
@@ -31,8 +31,6 @@ PRECEDENTS_MAX: Final = 2 * RULES_MAX
 """The number of precedents that a rule retains, which covers two keys against all other rules."""
 CLAIMS_MAX: Final = 8
 """The maximum number of claims that a rule requires, which bounds the work for a login."""
-JWT_CHARS_MAX: Final = 4_000
-"""The maximum length of a JWT, which must fit a first frame. Kubernetes needs about 1,000."""
 LIFETIME_MS: Final = 900_000
 """The default for the longest time that a token outlives its login.
 
@@ -42,12 +40,6 @@ LEEWAY_MS: Final = 60_000
 """The default for the tolerated difference between clocks. It covers a machine without NTP."""
 _LEEWAYS_MS: Final = range(3_600_000 + 1)
 """The allowed leeways. A longer one would outlast most JWTs."""
-RENEWAL_GRACE_MS: Final = 20_000
-"""How long the connections of workloads outlive their tokens after a quorum has returned.
-
-No token can be renewed without a quorum. Clients keep trying, at intervals of half this time or
-less. A shorter time would make thousands of clients load a cluster that is already in trouble.
-"""
 _LIFETIMES_MS: Final = range(3_000, 365 * 86_400_000 + 1)
 """The allowed lifetimes. A shorter one leaves no time to renew. Nomad never renews its tokens."""
 _SERVICE_NAME: Final = "[a-z0-9][a-z0-9_-]{0,62}"
@@ -228,15 +220,6 @@ def is_safe_url(url: str) -> bool:
     return bool(host) and (
         parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
     )
-
-
-def validate_jwt_size(text: str) -> None:
-    """Raise ``Unauthenticated`` if a JWT is too long."""
-    if len(text) > JWT_CHARS_MAX:
-        raise Unauthenticated(
-            f"The JWT has {len(text)} characters, but the limit is {JWT_CHARS_MAX}. Configure the "
-            "issuer to omit large claims, such as groups."
-        )
 
 
 def validate_trust_rule(rule: TrustRule) -> None:

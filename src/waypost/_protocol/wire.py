@@ -5,6 +5,10 @@ MessagePack value as its body. A response carries the id of its request, and all
 carry the id of the watch. Structs are encoded by position (``array_like``). Fields are only ever
 appended, and readers ignore unknown fields, so old and new versions are compatible.
 
+This module has all frame kinds, and the messages for connecting, reading and watching. Consumers
+need no others, so those are in ``provider_wire``, ``admin_wire``, ``agent_wire`` or the module of
+their feature.
+
 ``design/protocol.md`` describes the protocol for authors of clients in other languages.
 """
 
@@ -12,23 +16,16 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._protocol.commands import ClientCommand, Outcome, ReportCheck
-from waypost._protocol.configuration import ConfigurationRequest, ConfigurationResult
-from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import AuthMode, Grants
+from waypost._protocol.credentials import AuthMode
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.readiness import ReadyRequest, ReadyStatus
-from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.service_hosts import DEFAULT_SITE
-from waypost._protocol.trust_rules import TrustRule
 from waypost._protocol.versions import Build
 from waypost.errors import repr_without
 from waypost.model import (
     PLAIN_QUERY,
     Change,
     InstanceId,
-    LoadReport,
     Query,
     Record,
     Revision,
@@ -298,142 +295,6 @@ class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
     __repr__ = repr_without("token")
 
 
-class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to open a session, or move it to this connection. The response is ``Attached``."""
-
-    session: str
-    ttl_ms: int
-    """The session's TTL. The session expires if the client sends no frames for this long."""
-    grace_ms: int
-    """The grace period, which is how long the session survives after its connection is lost."""
-
-
-class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request that opens or renews the session of an agent. No client can make it large."""
-
-    name: NodeName
-    address: str
-    """The host at which other machines reach the agent's machine."""
-    is_first: bool = True
-    """True until a report on this connection has succeeded."""
-    has_unsent_failures: bool = False
-    """True if an expired session must stay expired, because the catalog lacks a failed probe."""
-    has_lost_checks: bool = False
-    """True if the agent has long been unable to list its checks or to send their results."""
-    key: bytes = b""
-    """The secret that the agent stores, from which its id is derived."""
-    run: str = ""
-    """A random value that differs for each process of the agent."""
-    accepted_by: str = ""
-    """The id of the latest registry that has accepted a report from this process."""
-    is_leaving: bool = False
-    """True to remove the machine instead, which is forced if there is no ``run``."""
-    failed_checks: list[bytes] | None = None
-    """With ``has_lost_checks``, the ``check_hash`` of some failed checks, or None for all."""
-    is_stopping: bool = False
-    """True to record a clean stop instead, after which the session's expiry is not an error."""
-
-
-class AgentResults(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A batch of results that differ from the states in the catalog."""
-
-    sender: AgentReport
-    results: list[ReportCheck]
-
-
-class AgentAccount(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request for the name of a token's identity. The response is "" for an unknown token."""
-
-    name: NodeName
-    token_hash: bytes
-    jwt: str = ""
-    """The JWT of a login, whose identity is requested instead."""
-
-    __repr__ = repr_without("jwt")
-
-
-class AgentEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The instances and checks that the catalog lists on an agent's machine.
-
-    The ids in ``instances`` and ``ttls_ms``, and the outputs in ``probed``, are ``abbreviated``.
-    """
-
-    instances: list[InstanceId]
-    ttls_ms: dict[str, int]
-    """The TTL of every check by id, which is 0 for the other kinds of check."""
-    probed: dict[str, list[CheckState]]
-    """The checks that the agent must run, by the account of their owner."""
-    session: str = ""
-    """The value of ``AgentState.session`` at the end of the listing."""
-
-
-class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``AgentReport``."""
-
-    session: str
-    """An id that changes if the registry may have lost the agent's registrations."""
-    version: bytes
-    """A value that changes whenever the machine's ``AgentEntries`` may have changed."""
-    changes: bytes
-    """The summary of the node's changes (see ``change_counters``)."""
-    namespace: str = ""
-    """The default namespace of the agent's identity."""
-
-
-class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A DNS query that an agent has received."""
-
-    name: NodeName
-    query: bytes
-    over_tcp: bool
-    digest: bytes = b""
-    """The digest of the agent's copy of the answer."""
-    may_forward: bool = True
-    """False if the node must not wait for an upstream server."""
-    namespace: str = ""
-    """The agent's namespace, or "" for that of its identity."""
-
-
-class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``AgentQuery``."""
-
-    reply: bytes
-    revision: Revision = 0
-    digest: bytes = b""
-    """The digest of the complete answer, or b"" if the reply is an error or was forwarded."""
-    copy: bytes = b""
-    """The complete answer, or b"" if the agent has it or no CNAME target could be resolved."""
-    owner: str = ""
-    """With ``copy`` or ``needs_upstream``, the identity that has registered the service, or ""."""
-    needs_upstream: bool = False
-    """True if there is no reply, because the query must be repeated with ``may_forward``."""
-
-
-class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The name, address and token of an agent that opens a connection for another API."""
-
-    name: NodeName
-    address: str
-    token: str
-    api: Literal["http", "xds"] = "http"
-    namespace: str = ""
-    """The agent's namespace, or "" for that of its identity."""
-    default_hash: bytes = b""
-    """The hash of the agent's default token, whose namespace ranks below the agent's."""
-
-    __repr__ = repr_without("token")
-
-
-class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to a WRITE or DETACH frame, with one outcome per command in request order.
-
-    Each outcome is either the command's result or the reason why the command was rejected.
-    """
-
-    revision: Revision
-    outcomes: list[Outcome]
-
-
 class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A reference to an instance that is registered under a session.
 
@@ -443,23 +304,6 @@ class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName
     id: InstanceId
     incarnation: int
-
-
-class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to an ATTACH frame.
-
-    The response has the same fields as ``Outcomes``, plus a list of the session's instances.
-    """
-
-    revision: Revision
-    outcomes: list[Outcome]
-    holds: list[Holding] | None = None
-    """The instances that are registered under the session, or None if the node did not send them.
-
-    The list is at least as recent as ``revision``.
-    """
-    can_verify: bool = True
-    """False if the node would refuse a VERIFY request now, because it has started too many."""
 
 
 class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -497,16 +341,6 @@ class Services(msgspec.Struct, frozen=True, array_like=True, gc=False):
     age_ms: int
     source: Source
     services: list["ServiceSummary"]
-
-
-class Checked(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The health checks of a service's instances, and of the nodes that they run on."""
-
-    revision: Revision
-    checks: list[CheckState]
-    """Up to 1,000 checks, least healthy first."""
-    count: int
-    """The total number of checks, including any that were omitted."""
 
 
 class ServiceSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -627,57 +461,6 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     changes: list[Change]
 
 
-class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to stop routing new calls to an instance.
-
-    The node responds once all watching clients have acknowledged the drain, or when the deadline
-    passes.
-    """
-
-    service: ServiceName
-    id: InstanceId
-    deadline_ms: int = 10_000
-    incarnation: int = 0
-    """The incarnation number that the instance must have, or 0 to skip this check."""
-    is_stopping: bool = False
-    """True to skip the wait if no other instance can take the calls, which fail until a restart."""
-
-
-class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The result of a drain.
-
-    If ``unseen`` is 0 and ``unreached`` is empty, all watching clients have stopped routing new
-    calls to the instance.
-    """
-
-    revision: Revision
-    """The revision at which the instance began to drain."""
-    watchers: int
-    """The number of clients that watch the service."""
-    unseen: int
-    """The number of watching clients that did not acknowledge the drain before the deadline."""
-    unreached: tuple[str, ...]
-    """The names of the nodes that could not be asked. Their watchers, if any, are not counted."""
-    is_last: bool = False
-    """True if no watcher was asked, because the service's last usable instance is stopping."""
-
-
-class Verify(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request for the node to test a connection to an instance's advertised address."""
-
-    service: ServiceName
-    id: InstanceId
-
-
-class Verified(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``Verify``. If the address is unreachable, ``why`` suggests a fix."""
-
-    reachable: bool
-    why: str
-    seen_as: str
-    """The client's address as seen by the node."""
-
-
 class SiteStatus(msgspec.Struct, frozen=True, gc=False):
     """The state of this node's connection to a remote site."""
 
@@ -780,190 +563,6 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The build of this node and of each node that it is in contact with, by name."""
 
 
-ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "switch", "upgrade"]
-
-
-class ClusterRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to inspect or change the cluster membership.
-
-    The node responds with ``ClusterState`` after the change has completed.
-    """
-
-    operation: ClusterOperation
-    name: str = ""
-    """The node to add, remove or replace, or to transfer leadership to."""
-    other: str = ""
-    """The replacement node for a ``replace`` operation."""
-    engine: str = ""
-    """The engine to switch to."""
-    settings: dict[str, str] = {}
-    """The settings for the new engine."""
-
-
-UNREACHABLE: Final = -2
-"""The ``last_contact_ms`` of a member that reaches the responding node, but not the reverse."""
-
-
-class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A cluster node, as seen by the responding node."""
-
-    name: str
-    nid: int
-    """The node id, which is generated randomly when the data directory is created."""
-    address: str
-    role: str
-    """The node's role, which is ``leader``, ``follower`` or ``learner``.
-
-    A node that is not responding has the role ``away``.
-    """
-    votes: bool
-    held: int
-    """The index of the last log entry that the node is known to have stored.
-
-    Only the leader tracks this index for other nodes.
-    """
-    last_contact_ms: int
-    """The number of milliseconds since this member last communicated with the responding node.
-
-    The value is 0 if this member is the responding node, and -1 if the two nodes have never
-    communicated. On the etcd engine, it is -2 if only the member can connect to the other node.
-    """
-    admitted_by: str = ""
-    """The credential with which the node joined, either ``secret`` or ``invite``.
-
-    The value is empty if the cluster does not authenticate its nodes.
-    """
-
-
-class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``ClusterRequest``, with the members and their replication progress."""
-
-    node: str
-    """The name of the responding node."""
-    cluster: str
-    engine: str
-    epoch: int
-    released: bool
-    leader: str
-    """The name of the leader, or "" if no leader is known."""
-    last: int
-    """The index of the last log entry."""
-    commit: int
-    members: list[MemberView]
-    unready_reason: str = ""
-    """A sentence that explains why the responding node rejects writes, or "" if it accepts them."""
-
-
-AccessOperation = Literal[
-    "list",
-    "allow",
-    "rotate",
-    "revoke",
-    "secure",
-    "enforce",
-    "open",
-    "invite",
-    "rotate-secret",
-    "finish-rotation",
-    "trust",
-    "distrust",
-]
-"""The access control operations.
-
-``open`` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
-"""
-
-
-class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to inspect or change access control.
-
-    The node responds with the ``AccessState`` after the change.
-    """
-
-    operation: AccessOperation
-    name: str = ""
-    """The identity name. For ``list``, an empty name selects all identities."""
-    grants: Grants = Grants()
-    sha256: bytes = b""
-    """The hash of a new token. The token itself never leaves the client that generated it."""
-    ms: int = 0
-    """A token lifetime in milliseconds.
-
-    For the ``allow`` operation, this is the lifetime of the new token, and 0 means no expiry. For
-    the ``rotate`` operation, this is how long the older tokens remain valid.
-    """
-    replaces: bool = False
-    """Whether the ``allow`` or ``trust`` operation may overwrite an identity or a rule."""
-    anyway: bool = False
-    """Whether to proceed with ``secure`` or ``enforce`` even if some clients would lose access."""
-    secret: str = ""
-    """The new secret for ``rotate-secret``. If empty, the node generates one."""
-    without: tuple[str, ...] = ()
-    """The nodes that must not receive the new secret during a ``rotate-secret`` operation."""
-    learners: tuple[str, ...] = ()
-    """The learners (non-voting nodes) that receive the new secret during ``rotate-secret``.
-
-    Learners must be listed explicitly, because an attacker with the old secret could have joined as
-    a learner.
-    """
-    sends_secret: bool = True
-    """Whether the ``secure`` operation may send the cluster secret in plaintext to nodes that do
-    not have it yet.
-    """
-    rule: TrustRule | None = None
-    """The rule that the ``trust`` operation adds."""
-
-    __repr__ = repr_without("secret")
-
-
-class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A summary of an identity that omits its credentials."""
-
-    name: str
-    grants: Grants
-    tokens: int
-    ends_in_ms: int
-    """The time until the identity's last token expires, 0 without a token, or -1 for never."""
-    instances: int
-    """The number of instances that the identity owns."""
-    is_expired: bool = False
-    """Whether the identity lacks a token because its last one has recently expired."""
-
-
-class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The counts of everything that ended because a trust rule was changed or removed."""
-
-    identities: int = 0
-    tokens: int = 0
-    instances: int = 0
-    lock_sessions: int = 0
-
-
-class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``AccessRequest``, with the identities and their grants."""
-
-    is_enforced: bool
-    identities: list[IdentityView]
-    outcome: int = 0
-    """The result of the operation.
-
-    The ``allow`` operation returns 1 if the identity was created or changed. The ``revoke``
-    operation returns the number of removed instances.
-    """
-    fingerprint: str = ""
-    """The registry fingerprint for connection strings, or "" if the cluster has no secret."""
-    mode: AuthMode = "open"
-    sent_to: list[str] = []
-    """The nodes that received the cluster secret as a result of this request."""
-    addresses: tuple[str, ...] = ()
-    """The addresses at which other machines can reach the nodes."""
-    rules: list[TrustRule] = []
-    """The trust rules, oldest first."""
-    keys_failure: str = ""
-    """For ``trust``, the reason why the node cannot load the issuer's keys, or "" if it can."""
-    ended: Ended = Ended()
-
-
 class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An error response, with an error code from ``waypost.errors`` and a message."""
 
@@ -982,49 +581,21 @@ encode = msgspec.msgpack.Encoder().encode
 decode_hello = msgspec.msgpack.Decoder(Hello).decode
 decode_welcome = msgspec.msgpack.Decoder(Welcome).decode
 decode_login_token = msgspec.msgpack.Decoder(LoginToken).decode
-decode_write = msgspec.msgpack.Decoder(list[ClientCommand]).decode
-decode_attach = msgspec.msgpack.Decoder(AttachSession).decode
 decode_text = msgspec.msgpack.Decoder(str).decode
 decode_nodes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_bytes = msgspec.msgpack.Decoder(bytes).decode
 decode_number = msgspec.msgpack.Decoder(int).decode
-decode_outcomes = msgspec.msgpack.Decoder(Outcomes).decode
-decode_attached = msgspec.msgpack.Decoder(Attached).decode
 decode_holding = msgspec.msgpack.Decoder(Holding).decode
 decode_resolve = msgspec.msgpack.Decoder(Resolve).decode
 decode_resolved = msgspec.msgpack.Decoder(Resolved).decode
 decode_services = msgspec.msgpack.Decoder(Services).decode
-decode_checked = msgspec.msgpack.Decoder(Checked).decode
 decode_watch = msgspec.msgpack.Decoder(Watch).decode
 decode_snapshot = msgspec.msgpack.Decoder(Snapshot).decode
 decode_changes = msgspec.msgpack.Decoder(Changes).decode
-decode_drain = msgspec.msgpack.Decoder(Drain).decode
-decode_drained = msgspec.msgpack.Decoder(Drained).decode
-decode_verify = msgspec.msgpack.Decoder(Verify).decode
-decode_verified = msgspec.msgpack.Decoder(Verified).decode
 decode_status = msgspec.msgpack.Decoder(NodeStatus).decode
-decode_cluster_request = msgspec.msgpack.Decoder(ClusterRequest).decode
-decode_cluster_state = msgspec.msgpack.Decoder(ClusterState).decode
-decode_access_request = msgspec.msgpack.Decoder(AccessRequest).decode
-decode_access_state = msgspec.msgpack.Decoder(AccessState).decode
 decode_fault = msgspec.msgpack.Decoder(Fault).decode
-decode_load = msgspec.msgpack.Decoder(LoadReport).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
 decode_rule = msgspec.msgpack.Decoder(RoutingRule | None).decode
 decode_lanes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_rules = msgspec.msgpack.Decoder(dict[ServiceName, RoutingRule | None]).decode
-decode_ready = msgspec.msgpack.Decoder(ReadyRequest).decode
-decode_ready_status = msgspec.msgpack.Decoder(ReadyStatus).decode
-decode_rollout = msgspec.msgpack.Decoder(RolloutRequest).decode
-decode_rollout_status = msgspec.msgpack.Decoder(RolloutStatus).decode
-decode_configuration_request = msgspec.msgpack.Decoder(ConfigurationRequest).decode
-decode_configuration_result = msgspec.msgpack.Decoder(ConfigurationResult).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode
-decode_agent_report = msgspec.msgpack.Decoder(AgentReport).decode
-decode_agent_results = msgspec.msgpack.Decoder(AgentResults).decode
-decode_agent_account = msgspec.msgpack.Decoder(AgentAccount).decode
-decode_agent_entries = msgspec.msgpack.Decoder(AgentEntries).decode
-decode_agent_state = msgspec.msgpack.Decoder(AgentState).decode
-decode_agent_reply = msgspec.msgpack.Decoder(AgentReply).decode
-decode_agent_query = msgspec.msgpack.Decoder(AgentQuery).decode
-decode_agent_tunnel = msgspec.msgpack.Decoder(AgentTunnel).decode

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
+from waypost._protocol.agent_wire import AgentQuery, AgentReply
+from waypost._protocol.credentials import AuthMode
 from waypost._protocol.host_port import join_host_port, split_host_port
-from waypost._protocol.identities import AuthMode
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.wire import AgentQuery, AgentReply
 from waypost._server.api.native.server import NativeServer
 from waypost._server.api.xds.packages import require_xds
 from waypost._server.config import NATIVE_PORT, ServerConfig

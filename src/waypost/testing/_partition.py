@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._server.api.native.connection import NativeConnection
 from waypost.errors import ProtocolViolation
@@ -66,8 +66,8 @@ class _Acknowledger(asyncio.Protocol):
         if kind == wire.PING:
             self._transport.write(encode_frame(wire.PONG, frame_id))
         elif kind in (wire.WRITE, wire.ATTACH, wire.DETACH):
-            commands = len(wire.decode_write(body)) if kind == wire.WRITE else 1
-            outcomes = wire.encode(wire.Outcomes(self._revision(), [0] * commands))
+            commands = len(provider_wire.decode_write(body)) if kind == wire.WRITE else 1
+            outcomes = wire.encode(provider_wire.Outcomes(self._revision(), [0] * commands))
             self._transport.write(encode_frame(wire.OUTCOMES, frame_id, outcomes))
 
 

@@ -24,7 +24,7 @@ from tests.support.frame_kinds import FRAME_KINDS, REQUEST_KINDS
 from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import RESPONSES, WITHOUT_RESPONSE, Peer
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, agent_wire, provider_wire, wire
 from waypost._protocol.commands import Attach, Deregister, Register, SetHealth
 from waypost._protocol.frames import encode_frame
 from waypost.model import Instance, Query
@@ -40,7 +40,7 @@ def random_frames(rng: random.Random) -> list[bytes]:
     session = f"fuzz-{rng.randrange(4)}"
     instance = Instance(service, f"f-{rng.randrange(8)}", "127.0.0.1", rng.randrange(1, 65_536))
     bodies: list[tuple[int, Any]] = [
-        (wire.ATTACH, wire.AttachSession(session, rng.choice([500, 9_000]), 0)),
+        (wire.ATTACH, provider_wire.AttachSession(session, rng.choice([500, 9_000]), 0)),
         (wire.WRITE, [Register(instance, session), Register(instance)]),
         (wire.WATCH, wire.Watch(rng.choice(["", service]), rng.randrange(-1, 50))),
         (wire.SEEN, rng.randrange(100)),
@@ -62,15 +62,18 @@ def random_frames(rng: random.Random) -> list[bytes]:
         (wire.STATUS, None),
         (wire.CERTIFICATE, None),
         (wire.LOGIN, "e30.e30."),
-        (wire.CLUSTER, wire.ClusterRequest("status")),
-        (wire.ACCESS, wire.AccessRequest("list")),
-        (wire.VERIFY, wire.Verify(service, instance.id)),
-        (wire.DRAIN, wire.Drain(service, instance.id, rng.randrange(20))),
+        (wire.CLUSTER, admin_wire.ClusterRequest("status")),
+        (wire.ACCESS, admin_wire.AccessRequest("list")),
+        (wire.VERIFY, provider_wire.Verify(service, instance.id)),
+        (wire.DRAIN, provider_wire.Drain(service, instance.id, rng.randrange(20))),
         (wire.WRITE, [Deregister(service, instance.id)]),
-        (wire.AGENT_RESULTS, wire.AgentResults(wire.AgentReport("m1", "127.1.0.1"), [])),
+        (
+            wire.AGENT_RESULTS,
+            agent_wire.AgentResults(agent_wire.AgentReport("m1", "127.1.0.1"), []),
+        ),
         (wire.AGENT_ENTRIES, "m1"),
-        (wire.AGENT_ACCOUNT, wire.AgentAccount("m1", rng.randbytes(32))),
-        (wire.AGENT_DNS, wire.AgentQuery("m1", rng.randbytes(20), False)),
+        (wire.AGENT_ACCOUNT, agent_wire.AgentAccount("m1", rng.randbytes(32))),
+        (wire.AGENT_DNS, agent_wire.AgentQuery("m1", rng.randbytes(20), False)),
         (wire.PING, None),
         (wire.PONG, None),
         (wire.UNWATCH, None),
@@ -153,13 +156,13 @@ def odd_bodies(rng: random.Random) -> bytes:
     templates: dict[int, Any] = {
         wire.HELLO: wire.Hello(1, "fuzz"),
         wire.WRITE: [Register(instance), Attach("s", "local", 1_000, 0)],
-        wire.ATTACH: wire.AttachSession("s", 1_000, 0),
+        wire.ATTACH: provider_wire.AttachSession("s", 1_000, 0),
         wire.DETACH: "s",
         wire.RESOLVE: wire.Resolve("fuzz"),
         wire.WATCH: wire.Watch("fuzz"),
         wire.SEEN: 1,
-        wire.DRAIN: wire.Drain("fuzz", "f-1", 10),
-        wire.VERIFY: wire.Verify("fuzz", "f-1"),
+        wire.DRAIN: provider_wire.Drain("fuzz", "f-1", 10),
+        wire.VERIFY: provider_wire.Verify("fuzz", "f-1"),
     }
     frames = [encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))]
     for _ in range(20):

@@ -21,7 +21,7 @@ from tests.support.scripted_node import Responder, scripted
 from waypost._cli import output, top
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import echo, visible, warn
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, provider_wire, wire
 from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, CheckState
@@ -139,8 +139,8 @@ def hostile_node() -> Iterator[str]:
         *[HOSTILE] * 6, 1, 1, True, False, 1.0, 1, 1, 1, 1, 1, [HOSTILE],
         1, [NodeProblem(HOSTILE, "critical", HOSTILE)], unready_reason=HOSTILE,
     )  # fmt: skip
-    member = wire.MemberView(HOSTILE, 1, HOSTILE, "leader", True, 1, 0)
-    cluster = wire.ClusterState(
+    member = admin_wire.MemberView(HOSTILE, 1, HOSTILE, "leader", True, 1, 0)
+    cluster = admin_wire.ClusterState(
         HOSTILE, HOSTILE, HOSTILE, 1, True, HOSTILE, 1, 1, [member], HOSTILE
     )
     down = ServiceHealth("down" + HOSTILE, 0, 0, {}, state="down", why=HOSTILE)
@@ -150,7 +150,7 @@ def hostile_node() -> Iterator[str]:
             wire.SERVICES,
             wire.Services(1, 0, "follower", [wire.ServiceSummary(HOSTILE, 1, 1, 1)]),
         ),
-        wire.CHECKS: (wire.CHECKED, wire.Checked(1, [check], 1)),
+        wire.CHECKS: (wire.CHECKED, provider_wire.Checked(1, [check], 1)),
         wire.INSPECT: (wire.PIECE, msgspec.json.encode([down])),
         wire.STATUS: (wire.STATE, status),
         wire.CLUSTER: (wire.MEMBERS, cluster),

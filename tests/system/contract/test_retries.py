@@ -8,7 +8,7 @@ from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, REPLICATED, on
 from tests.system.contract.watches import raw_watch
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import ClientCommand, Deregister, Register, SetHealth
 from waypost.model import Instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
@@ -20,9 +20,9 @@ def register_command(service: str, instance_id: str, version: str = "1") -> Regi
     return Register(Instance(service, instance_id, "127.1.0.1", 8080, version=version))
 
 
-async def write(peer: Peer, number: int, *commands: ClientCommand) -> wire.Outcomes:
+async def write(peer: Peer, number: int, *commands: ClientCommand) -> provider_wire.Outcomes:
     peer.send_frame(wire.WRITE, number, list(commands))
-    return wire.decode_outcomes(await peer.receive(wire.OUTCOMES, number))
+    return provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, number))
 
 
 async def test_retried_write_gets_the_first_outcome_at_any_node(
@@ -121,7 +121,7 @@ async def test_retry_of_a_forgotten_write_is_refused(cluster: Cluster, service: 
             await write(peer, turn, register_command(service, "o1", str(turn)))
     async with cluster.peer(cluster.after(first_node), client) as peer:
         peer.send_frame(wire.WRITE, 1, [register_command(service, "o1", "1")])
-        outcome = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 1)).outcomes[0]
+        outcome = provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 1)).outcomes[0]
 
     assert not isinstance(outcome, int)
     assert outcome.code == "too-old"
@@ -162,7 +162,9 @@ async def test_retried_writes_apply_once_while_nodes_fail(faulty: Cluster, servi
             async with asyncio.timeout(4):
                 session = await RawConnection.open(faulty.addresses[name], client)
                 try:
-                    done = wire.decode_outcomes(await session.request(wire.WRITE, turn, body))
+                    done = provider_wire.decode_outcomes(
+                        await session.request(wire.WRITE, turn, body)
+                    )
                 finally:
                     session.close()
             assert done.outcomes == [0]

@@ -18,7 +18,19 @@ from tests.support.paths import ROOT
 from tests.support.processes import Process
 from tests.system.docs.runner import blocks_of
 from waypost import errors, model
-from waypost._protocol import commands, declarations, health_checks, rollouts, traffic, wire
+from waypost._protocol import (
+    admin_wire,
+    agent_wire,
+    commands,
+    configuration,
+    declarations,
+    health_checks,
+    provider_wire,
+    readiness,
+    rollouts,
+    traffic,
+    wire,
+)
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._server.api.native import connection, framed_connection, handler
@@ -27,9 +39,19 @@ from waypost.model import _limits
 from waypost.testing._registry import TemporaryRegistry
 
 PAGE = (ROOT / "design/protocol.md").read_text()
+MESSAGES = (
+    wire,
+    admin_wire,
+    agent_wire,
+    provider_wire,
+    configuration,
+    readiness,
+    rollouts,
+    traffic,
+)
 STRUCTS = {
     name: each
-    for module in (wire, traffic, rollouts, commands, declarations, model)
+    for module in (*MESSAGES, commands, declarations, model)
     for name, each in vars(module).items()
     if isinstance(each, type) and issubclass(each, msgspec.Struct) and not name.startswith("_")
 }

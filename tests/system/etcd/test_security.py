@@ -17,7 +17,7 @@ from tests.system.etcd.logs import writer
 from tests.system.etcd.nodes import diskless, running
 from waypost._client.admin import read_status
 from waypost._client.backoff import Backoff
-from waypost._protocol.wire import ClusterRequest
+from waypost._protocol.admin_wire import ClusterRequest
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.engine.etcd.preflight import preflight

@@ -11,7 +11,7 @@ import pytest
 from tests.support.process_cluster import request_once
 from tests.support.processes import NodeProcess
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import ClientCommand, Deregister, Refused, Register
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._protocol.host_port import split_host_port
@@ -61,7 +61,7 @@ class Writer(asyncio.Protocol):
             if kind == wire.OUTCOMES:
                 written = self._in_flight.pop(frame_id)
                 for (name, version), outcome in zip(
-                    written, wire.decode_outcomes(body).outcomes, strict=True
+                    written, provider_wire.decode_outcomes(body).outcomes, strict=True
                 ):
                     if isinstance(outcome, Refused):
                         assert version == 0, outcome

@@ -13,7 +13,7 @@ import msgspec
 
 from tests.support.clients.xds import reports
 from tests.support.odd_instances import CHECKS, INSTANCES, NAMES
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, agent_wire, provider_wire, wire
 from waypost._protocol.commands import (
     Apply,
     ClientCommand,
@@ -406,7 +406,7 @@ _RESULTS = [
 NATIVE: dict[int, list[object]] = {
     wire.HELLO: [wire.Hello(NUMBER_MAX, TEXT, "orders")],
     wire.WRITE: [[Deregister("odd", "gone")] * 1_000],
-    wire.ATTACH: [wire.AttachSession("orders", 86_400_000, 86_400_000)],
+    wire.ATTACH: [provider_wire.AttachSession("orders", 86_400_000, 86_400_000)],
     wire.DETACH: ["orders"],
     wire.RESOLVE: [wire.Resolve("orders", Query(tags=tuple(TAGS[:200]))), wire.Resolve("odd")],
     wire.LIST: [0, -1],
@@ -414,8 +414,8 @@ NATIVE: dict[int, list[object]] = {
     wire.UNWATCH: [None],
     wire.SEEN: [NUMBER_MAX],
     wire.CHOICE: [TEXT],
-    wire.DRAIN: [wire.Drain("odd", ID, 0)],
-    wire.VERIFY: [wire.Verify("odd", ID)],
+    wire.DRAIN: [provider_wire.Drain("odd", ID, 0)],
+    wire.VERIFY: [provider_wire.Verify("odd", ID)],
     wire.LOAD: [LoadReport("odd", ID, 10**9, 10**9, 1e9, 1e9, NUMBER_MAX)],
     wire.TRAFFIC: [
         (TEXT, 2**32 - 1, {name: [(ID, "", (10**8, 10**7, {0: 1, 63: 10**7}))] * 200})
@@ -450,32 +450,37 @@ NATIVE: dict[int, list[object]] = {
     wire.LOGIN: ["e30.e30.", TEXT],
     wire.PING: [None],
     wire.PONG: [None],
-    wire.CLUSTER: [wire.ClusterRequest("status")],
+    wire.CLUSTER: [admin_wire.ClusterRequest("status")],
     wire.BACKUP: ["begin"],
-    wire.ACCESS: [wire.AccessRequest("allow", "odd", Grants(admin=True), replaces=True)],
+    wire.ACCESS: [admin_wire.AccessRequest("allow", "odd", Grants(admin=True), replaces=True)],
     wire.AUDIT: [0],
     wire.ACCESS_LOG: [0],
     wire.AGENT_REPORT: [
-        *(wire.AgentReport(name, HOST, has_lost_checks=True) for name in (NODE, "odd", "odd")),
-        wire.AgentReport(f"odd{TEXT}", TEXT),
-        *(wire.AgentReport(name, HOST, is_leaving=True) for name in (NODE, "odd")),
+        *(
+            agent_wire.AgentReport(name, HOST, has_lost_checks=True)
+            for name in (NODE, "odd", "odd")
+        ),
+        agent_wire.AgentReport(f"odd{TEXT}", TEXT),
+        *(agent_wire.AgentReport(name, HOST, is_leaving=True) for name in (NODE, "odd")),
     ],
     wire.AGENT_RESULTS: [
-        wire.AgentResults(wire.AgentReport(name, HOST), _RESULTS * count)
+        agent_wire.AgentResults(agent_wire.AgentReport(name, HOST), _RESULTS * count)
         for name in (NODE, "odd")
         for count in (1, 300)
     ],
     wire.AGENT_ENTRIES: [NODE, "odd", HUGE],
     wire.AGENT_ACCOUNT: [
-        wire.AgentAccount(name, each) for name in (NODE, "odd") for each in (b"", HUGE.encode())
+        agent_wire.AgentAccount(name, each)
+        for name in (NODE, "odd")
+        for each in (b"", HUGE.encode())
     ],
     wire.AGENT_DNS: [
-        wire.AgentQuery(name, query, True)
+        agent_wire.AgentQuery(name, query, True)
         for name in (NODE, "odd")
         for query in (b"", b"\0\1\0\0\0\1" + bytes(6) + b"\xc0\x0c" * 30_000)
     ],
     wire.AGENT_TUNNEL: [
-        wire.AgentTunnel(name, HOST, "", api)
+        agent_wire.AgentTunnel(name, HOST, "", api)
         for name in (NODE, "odd", HUGE)
         for api in ("http", "xds")
     ],

@@ -20,7 +20,7 @@ from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import LAN
 from waypost._consensus.epochs.peer_messages import EpochKnown, encode_message
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, wire
 from waypost._protocol.commands import RotateSecret
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.frames import encode_frame
@@ -171,7 +171,7 @@ async def test_removed_node_learns_only_of_its_removal(tmp_path: Path) -> None:
         removed = cluster.up["c"].node
 
         await request_cluster(
-            connection_string_for(cluster.up["c"]), wire.ClusterRequest("remove", "c")
+            connection_string_for(cluster.up["c"]), admin_wire.ClusterRequest("remove", "c")
         )
 
         await wait_until(
@@ -274,7 +274,7 @@ async def test_only_one_of_two_concurrent_rotations_succeeds(tmp_path: Path) -> 
             cluster.up["a"], connection_string_for(cluster.up["a"]).partition("@")[0]
         ) as operator:
             for _ in range(2):
-                operator.request(wire.ACCESS, wire.AccessRequest("rotate-secret"))
+                operator.request(wire.ACCESS, admin_wire.AccessRequest("rotate-secret"))
             frames = []
             with contextlib.suppress(EOFError):
                 while True:
@@ -324,7 +324,7 @@ async def test_rotation_is_confirmed_despite_an_access_change(
 
         monkeypatch.setattr(NodeKeys, "flush", flush_during_access_change)
         async with connected(a, connection_string_for(a).partition("@")[0]) as operator:
-            operator.request(wire.ACCESS, wire.AccessRequest("rotate-secret"))
+            operator.request(wire.ACCESS, admin_wire.AccessRequest("rotate-secret"))
 
             assert (await operator.frame())[0] == wire.ALLOWED
 
@@ -390,16 +390,20 @@ async def test_cluster_is_secured_and_reopened_without_failures(
         a = cluster.up["a"]
         async with connected(cluster.up["c"], "") as anonymous:
             async with writing(cluster):
-                state = await request_access(cluster.addresses["a"], wire.AccessRequest("secure"))
+                state = await request_access(
+                    cluster.addresses["a"], admin_wire.AccessRequest("secure")
+                )
             assert (state.mode, sorted(state.sent_to)) == ("mixed", ["b", "c"])
             assert not await is_accepted(cluster)
             await anonymous.register("orders", "before")
             with pytest.raises(Denied):
                 await request_access(
-                    cluster.addresses["a"], wire.AccessRequest("invite", sha256=b"x" * 32)
+                    cluster.addresses["a"], admin_wire.AccessRequest("invite", sha256=b"x" * 32)
                 )
             with pytest.raises(Denied):
-                await request_cluster(cluster.addresses["a"], wire.ClusterRequest("remove", "c"))
+                await request_cluster(
+                    cluster.addresses["a"], admin_wire.ClusterRequest("remove", "c")
+                )
             await cluster.up["c"].node.barrier()
             assert (
                 await anonymous.fault(anonymous.request(wire.BACKUP, "default"))
@@ -544,7 +548,7 @@ async def test_keys_are_never_synced_on_the_event_loop(
         await wait_for_links(cluster)
         monkeypatch.setattr(os, "fsync", record)
 
-        await request_access(cluster.addresses["a"], wire.AccessRequest("secure"))
+        await request_access(cluster.addresses["a"], admin_wire.AccessRequest("secure"))
         await wait_for_links(cluster)
         await administer(cluster.up["a"], "rotate-secret")
         new = cluster.up["a"].node.fingerprint

@@ -16,7 +16,7 @@ from waypost._client.backoff import Backoff
 from waypost._client.channel import RETIRE_S, Channel
 from waypost._client.connection import Connection
 from waypost._client.options import ConnectOptions
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import encode_frame
 from waypost.errors import Unavailable
@@ -249,7 +249,9 @@ async def test_drain_keeps_the_client_at_its_node_unless_the_node_stops() -> Non
     async with scenario(2) as (channel, listener, nodes):
         first = await listener.received.get()
         assert first is not None
-        drain = first.start_request(wire.DRAIN, wire.encode(wire.Drain("web", "a", 60_000)))
+        drain = first.start_request(
+            wire.DRAIN, wire.encode(provider_wire.Drain("web", "a", 60_000))
+        )
 
         nodes[0].peer.send(wire.GOING, 0, str(nodes[1].address))
         await asyncio.sleep(RETIRE_S + 2)

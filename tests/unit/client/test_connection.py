@@ -12,7 +12,7 @@ from tests.support.scripted_node import Peer, ScriptedNode, scripted
 from tests.virtual.world import stall
 from waypost._client import host_names
 from waypost._client.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import encode_frame
 from waypost.errors import Invalid, Overloaded, Superseded, Unavailable, WaypostError
@@ -260,7 +260,7 @@ async def test_unknown_host_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> N
 async def test_duplicate_write_response_is_delivered_once() -> None:
     def responds_twice(peer: Peer, frame_id: int, body: bytes) -> None:
         for _ in range(2):
-            peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, [1]))
+            peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(1, [1]))
 
     async with scenario() as (node, connection):
         node.responders[wire.WRITE] = responds_twice
@@ -281,7 +281,7 @@ async def test_retired_connection_waits_for_pending_writes() -> None:
         connection.retire(10)
         assert connection.is_open
 
-        node.peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, []))
+        node.peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(1, []))
 
         assert await connection.closed == "switched to another node"
 

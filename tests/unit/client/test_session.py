@@ -19,7 +19,7 @@ from tests.support.scripted_node import (
 )
 from tests.support.waiting import wait_until
 from waypost._client.registry import Registry
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Deregister, Refused, Register
 from waypost.errors import Invalid, Overloaded, TimedOut
 
@@ -42,13 +42,13 @@ async def scenario(
 
 
 async def next_write(node: ScriptedNode) -> list[Any]:
-    return list(wire.decode_write((await node.expect(wire.WRITE))[1]))
+    return list(provider_wire.decode_write((await node.expect(wire.WRITE))[1]))
 
 
 def refuse(*outcomes: Refused) -> Callable[[Peer, int, bytes], None]:
     def respond(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.responders[wire.WRITE] = registers_all
-        peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, list(outcomes)))
+        peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(1, list(outcomes)))
 
     return respond
 
@@ -60,7 +60,7 @@ async def test_session_is_attached_before_the_first_registration() -> None:
         await nodes[0].expect(wire.HELLO)
         kind, _, body = await nodes[0].received.get()
         assert kind == wire.ATTACH
-        attach = wire.decode_attach(body)
+        attach = provider_wire.decode_attach(body)
         assert (attach.ttl_ms, attach.grace_ms) == (4000, 1000)
         assert len(attach.session) == 22
         (register,) = await next_write(nodes[0])
@@ -86,13 +86,15 @@ async def test_concurrent_registrations_share_one_write() -> None:
 async def test_reconnect_resends_all_registrations_in_one_write() -> None:
     async with scenario() as (registry, nodes):
         registrations = [await registry.register("orders", port=p) for p in (1, 2, 3)]
-        session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
+        session = provider_wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
         for _ in registrations:
             await next_write(nodes[0])
 
         nodes[0].peer.close()
 
-        assert wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session == session
+        assert (
+            provider_wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session == session
+        )
         resent = await next_write(nodes[0])
         assert [command.instance for command in resent] == [one.instance for one in registrations]
         assert {command.instance.incarnation for command in resent} == {7}
@@ -184,7 +186,7 @@ async def test_response_from_an_expired_session_triggers_a_new_write() -> None:
 
     def repeats(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.responders[wire.WRITE] = registers_all
-        peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(3, [7]))
+        peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(3, [7]))
 
     async with scenario() as (registry, nodes):
         nodes[0].responders[wire.WRITE] = disconnect
@@ -196,7 +198,7 @@ async def test_response_from_an_expired_session_triggers_a_new_write() -> None:
         assert registration.state == "registered"
         first, resent, renewed = [await nodes[0].expect(wire.WRITE) for _ in range(3)]
         assert first == resent
-        (register,) = wire.decode_write(renewed[1])
+        (register,) = provider_wire.decode_write(renewed[1])
         assert isinstance(register, Register)
         assert register.instance.incarnation == 7
 
@@ -204,11 +206,13 @@ async def test_response_from_an_expired_session_triggers_a_new_write() -> None:
 async def test_session_is_reattached_after_a_moved_notice() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=1)
-        session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
+        session = provider_wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
 
         nodes[0].peer.send(wire.MOVED, 0, session)
 
-        assert wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session == session
+        assert (
+            provider_wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session == session
+        )
 
 
 async def test_interrupted_write_is_resent_after_a_reconnect() -> None:
@@ -246,7 +250,9 @@ async def test_superseded_registration_is_dropped_on_reconnect() -> None:
 
         def supersede(peer: Peer, frame_id: int, body: bytes) -> None:
             peer.node.responders[wire.WRITE] = registers_all
-            outcomes = wire.Outcomes(9, [Refused("superseded", "a newer incarnation exists"), 8])
+            outcomes = provider_wire.Outcomes(
+                9, [Refused("superseded", "a newer incarnation exists"), 8]
+            )
             peer.send(wire.OUTCOMES, frame_id, outcomes)
 
         nodes[0].responders[wire.WRITE] = supersede
@@ -319,11 +325,11 @@ async def test_session_moves_away_from_a_stopping_node() -> None:
     async with scenario(nodes=2) as (registry, nodes):
         await registry.register("orders", port=1)
         current, other = sorted(nodes, key=lambda node: not node.peers)
-        session = wire.decode_attach((await current.expect(wire.ATTACH))[1]).session
+        session = provider_wire.decode_attach((await current.expect(wire.ATTACH))[1]).session
 
         current.peer.send(wire.GOING, 0)
 
-        assert wire.decode_attach((await other.expect(wire.ATTACH))[1]).session == session
+        assert provider_wire.decode_attach((await other.expect(wire.ATTACH))[1]).session == session
         (register,) = await next_write(other)
         assert isinstance(register, Register)
         assert register.instance.incarnation == 7
@@ -332,7 +338,7 @@ async def test_session_moves_away_from_a_stopping_node() -> None:
 async def test_close_detaches_the_session() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=1)
-        session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
+        session = provider_wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
 
         await registry.close()
 
@@ -363,7 +369,7 @@ async def test_shorter_ttl_or_grace_reattaches_the_session() -> None:
         while not nodes[0].received.empty():
             kind, _, body = nodes[0].received.get_nowait()
             if kind == wire.ATTACH:
-                attach = wire.decode_attach(body)
+                attach = provider_wire.decode_attach(body)
                 leases.append((attach.ttl_ms, attach.grace_ms))
 
         assert leases == [(10_000, 2000), (5000, 2000), (5000, 0)]
@@ -376,12 +382,12 @@ async def test_permanent_instance_needs_no_session() -> None:
         await nodes[0].expect(wire.HELLO)
         kind, _, body = await nodes[0].received.get()
         assert kind == wire.WRITE
-        assert wire.decode_write(body)[0].session == ""  # type: ignore[union-attr]
+        assert provider_wire.decode_write(body)[0].session == ""  # type: ignore[union-attr]
 
 
 async def test_invalid_registration_does_not_fail_its_batch() -> None:
     def refuses_port_2(peer: Peer, frame_id: int, body: bytes) -> None:
-        commands = wire.decode_write(body)
+        commands = provider_wire.decode_write(body)
         if any(isinstance(c, Register) and c.instance.port == 2 for c in commands):
             peer.fault(frame_id, "invalid", "port 2 is not allowed", field="port")
         else:

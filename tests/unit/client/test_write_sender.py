@@ -15,7 +15,7 @@ from tests.support.scripted_node import (
     scripted,
 )
 from waypost._client.registry import Registry
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Deregister, Refused
 from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import Overloaded, ProtocolViolation, TimedOut, Unavailable, UnknownInstance
@@ -58,7 +58,7 @@ def always(code: str, message: str, **more: float) -> Callable[[Peer, int, bytes
 async def test_concurrent_writes_share_a_frame_and_get_own_outcomes() -> None:
     def mixed(peer: Peer, frame_id: int, body: bytes) -> None:
         refused = Refused("unknown-instance", "not there")
-        peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(9, [0, refused, 0]))
+        peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(9, [0, refused, 0]))
 
     async with scenario() as (registry, node, _):
         node.responders[wire.WRITE] = mixed
@@ -69,7 +69,7 @@ async def test_concurrent_writes_share_a_frame_and_get_own_outcomes() -> None:
 
         assert [type(each) for each in done] == [type(None), UnknownInstance, type(None)]
         _, body = await node.expect(wire.WRITE)
-        assert wire.decode_write(body) == [Deregister("orders", f"o{n}") for n in range(3)]
+        assert provider_wire.decode_write(body) == [Deregister("orders", f"o{n}") for n in range(3)]
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ async def test_abandoned_write_is_not_resent() -> None:
 
         await registry.deregister("orders", "wanted")
 
-        sent = [wire.decode_write((await node.expect(wire.WRITE))[1]) for _ in range(2)]
+        sent = [provider_wire.decode_write((await node.expect(wire.WRITE))[1]) for _ in range(2)]
         assert sent == [[Deregister("orders", "given-up")], [Deregister("orders", "wanted")]]
         assert node.received.empty()
 
@@ -180,10 +180,10 @@ async def test_writes_in_flight_are_limited_to_the_dedup_window() -> None:
 
         node.responders[wire.WRITE] = registers_all
         for frame_id in ids:
-            node.peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, [0]))
+            node.peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(1, [0]))
         await asyncio.gather(*requests)
 
-        rest = wire.decode_write((await node.expect(wire.WRITE))[1])
+        rest = provider_wire.decode_write((await node.expect(wire.WRITE))[1])
         assert len(rest) == 5, "the queued writes must share a frame"
 
 
@@ -191,7 +191,7 @@ async def test_wrong_number_of_outcomes_closes_the_connection() -> None:
     async with scenario() as (registry, node, _):
         connection = await registry._channel.connected()
         node.responders[wire.WRITE] = once(
-            lambda peer, frame_id: peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, []))
+            lambda peer, frame_id: peer.send(wire.OUTCOMES, frame_id, provider_wire.Outcomes(1, []))
         )
 
         with pytest.raises(ProtocolViolation):

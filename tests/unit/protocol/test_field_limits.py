@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tests.support.native_harness import native_harness
 from tests.support.nodes import running_server
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, provider_wire, wire
 from waypost._protocol.commands import (
     Command,
     Deregister,
@@ -27,7 +27,14 @@ from waypost.model._limits import MESSAGE_CHARS_MAX, REQUEST_BYTES_MAX, TAGS_MAX
 LONG = "x" * (REQUEST_BYTES_MAX + 1)
 COMMANDS = [each for each in get_args(Command) if each is not RaiseVersion]
 """``RaiseVersion`` cannot be constructed with a version that is too high."""
-REQUESTS = (wire.Watch, wire.Verify, wire.Inspect, wire.ClusterRequest, wire.AccessRequest, Query)
+REQUESTS = (
+    wire.Watch,
+    provider_wire.Verify,
+    wire.Inspect,
+    admin_wire.ClusterRequest,
+    admin_wire.AccessRequest,
+    Query,
+)
 
 
 def sample(kind: inspect.Type) -> Any:

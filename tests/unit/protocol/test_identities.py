@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._protocol.identities import Grants, token_of, validate_grants, validate_token
+from waypost._protocol.credentials import validate_token
+from waypost._protocol.identities import Grants, token_of, validate_grants
 from waypost.errors import Invalid, Unauthenticated
 
 seeds = st.binary(min_size=32, max_size=32)

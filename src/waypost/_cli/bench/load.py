@@ -21,7 +21,7 @@ import msgspec
 
 from waypost._client.host_names import server_names
 from waypost._client.node_tls import connect_to_node
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Deregister, Refused, Register
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.frames import FrameReader, encode_frame
@@ -161,7 +161,7 @@ class Load(BenchConnection):
 
     def __init__(self, make: NextRequest, window: int, tally: Tally, session: str = "") -> None:
         if session:
-            attach = wire.encode(wire.AttachSession(session, 30_000, 0))
+            attach = wire.encode(provider_wire.AttachSession(session, 30_000, 0))
             super().__init__(encode_frame(wire.ATTACH, 0, attach), wire.OUTCOMES)
         else:
             super().__init__()
@@ -233,7 +233,9 @@ def refusals(kind: int, body: bytes) -> list[str]:
     if kind != wire.OUTCOMES:
         return []
     return [
-        each.message for each in wire.decode_outcomes(body).outcomes if isinstance(each, Refused)
+        each.message
+        for each in provider_wire.decode_outcomes(body).outcomes
+        if isinstance(each, Refused)
     ]
 
 

@@ -16,7 +16,8 @@ from waypost._protocol.connection_string import (
     connection_text,
     parse_connection_string,
 )
-from waypost._protocol.identities import INVITE_PREFIX, sha256_of
+from waypost._protocol.credentials import INVITE_PREFIX
+from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._server.app import Server
 from waypost._server.cluster.directory_identity import member_identity

@@ -18,7 +18,7 @@ from typing import Final
 from msgspec import structs
 
 from waypost._client.rng import random
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.change_counters import counter_of, stamp_of
 from waypost._server.agent.cache import DNS_OWNER, Entry, Key
 from waypost._server.agent.link import Link
@@ -86,7 +86,7 @@ class _Queue:
         self.priority = priority
         self._link = link
 
-    async def send(self, account: str, query: wire.AgentQuery) -> wire.AgentReply:
+    async def send(self, account: str, query: agent_wire.AgentQuery) -> agent_wire.AgentReply:
         """Return the node's response. A canceled query keeps its slot, as it does on the node."""
 
         def end(_: object) -> None:
@@ -99,7 +99,7 @@ class _Queue:
         task.add_done_callback(end)
         await asyncio.wait([task])
         await pause(self.priority)  # Many responses arrive together, and each may have a copy.
-        return wire.decode_agent_reply(task.result())
+        return agent_wire.decode_agent_reply(task.result())
 
 
 class _Place:
@@ -260,7 +260,12 @@ class DnsProxy:
         changes, digest = session.changes, dict(cached.headers if cached else ()).get(_DIGEST, b"")
         cluster, is_current = connection.welcome.cluster, session.has_current_node
         query = partial(
-            wire.AgentQuery, session.name, data, over_tcp, digest, namespace=session.namespace.name
+            agent_wire.AgentQuery,
+            session.name,
+            data,
+            over_tcp,
+            digest,
+            namespace=session.namespace.name,
         )
         response = await self._internal.send(account, query(may_forward=False))
         if response.needs_upstream:

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from waypost._log_limit import LogLimit
+from waypost._protocol.agent_wire import AgentEntries
 from waypost._protocol.health_checks import abbreviated
 from waypost._protocol.identities import sha256_of
-from waypost._protocol.wire import AgentEntries
 from waypost._server.agent.accounts import Accounts
 from waypost._server.agent.journal import Entry, Journal
 from waypost._server.agent.tunnels import BACKGROUND, Request, has_expired_token, is_outage

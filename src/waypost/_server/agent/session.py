@@ -27,7 +27,7 @@ from waypost._client.channel import Channel
 from waypost._client.connection import Connection, open_connection
 from waypost._client.login import UnreadableJwt
 from waypost._client.options import CONNECT_TIMEOUT_S, ConnectOptions
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._protocol.identities import sha256_of
@@ -124,7 +124,7 @@ class AgentSession:
         self._links: list[Link] = []
         self._are_results_due = asyncio.Event()
         self._checks = LocalChecks(dialer, self._are_results_due.set)
-        self._state: wire.AgentState | None = None
+        self._state: agent_wire.AgentState | None = None
         """The response to the latest report on this connection."""
         self._state_mark = 0
         """The journal's position when that report was sent."""
@@ -234,7 +234,7 @@ class AgentSession:
         return self._journal.has_pending(sha256_of(self.default_token()), token)
 
     async def _account_of(self, token_hash: bytes, jwt: str = "") -> str:
-        request = wire.encode(wire.AgentAccount(self.name, token_hash, jwt))
+        request = wire.encode(agent_wire.AgentAccount(self.name, token_hash, jwt))
         return wire.decode_text(await self._link.request(wire.AGENT_ACCOUNT, request))
 
     async def account_of_login(self, jwt: str, sender: str, timeout_s: float) -> str:
@@ -285,10 +285,10 @@ class AgentSession:
         self._are_results_due.set()
         self._notify()
 
-    def _hello(self) -> wire.AgentTunnel:
+    def _hello(self) -> agent_wire.AgentTunnel:
         token = self._registry.token or self._channel.identity.login.token
         default_hash = sha256_of(self.default_token())
-        return wire.AgentTunnel(
+        return agent_wire.AgentTunnel(
             self.name, self.address, token, "http", self.namespace.name, default_hash
         )
 
@@ -369,8 +369,8 @@ class AgentSession:
                 self._open_tunnels(connection)
         return why
 
-    def _sender(self) -> wire.AgentReport:
-        return wire.AgentReport(
+    def _sender(self) -> agent_wire.AgentReport:
+        return agent_wire.AgentReport(
             self.name, self.address, key=self._key, run=self._run, accepted_by=self._accepted_by
         )
 
@@ -397,7 +397,11 @@ class AgentSession:
             return
         if connection is not self._channel.connection:
             return  # The old node may not have the writes that were sent to the new one.
-        self._state, self._state_mark, self.refusal = wire.decode_agent_state(body), mark, None
+        self._state, self._state_mark, self.refusal = (
+            agent_wire.decode_agent_state(body),
+            mark,
+            None,
+        )
         self.changes, self._is_open = self._state.changes, not self.is_leaving
         self._accepted_by = connection.welcome.cluster
         self.namespace.learn(self._state.namespace)
@@ -426,7 +430,7 @@ class AgentSession:
             await self._are_results_due.wait()
             self._are_results_due.clear()
             while self.tunnels is not None and (results := self._checks.results()):
-                batch = wire.AgentResults(self._sender(), results)
+                batch = agent_wire.AgentResults(self._sender(), results)
                 if await self._about_checks(self._link, wire.AGENT_RESULTS, batch) is None:
                     await asyncio.sleep(REPORT_S)
                     continue
@@ -438,7 +442,7 @@ class AgentSession:
 
     async def _keep_reconciling(self) -> None:
         """After each report, list the machine's entries if they have changed, and compare them."""
-        link, listed, version = self.new_link(), wire.AgentEntries([], {}, {}), b""
+        link, listed, version = self.new_link(), agent_wire.AgentEntries([], {}, {}), b""
         while True:
             await self._is_state_new.wait()
             self._is_state_new.clear()
@@ -449,7 +453,7 @@ class AgentSession:
                 body = await self._about_checks(link, wire.AGENT_ENTRIES, self.name)
                 if body is None or connection is not self.connection:
                     continue
-                if (latest := wire.decode_agent_entries(body)).session != state.session:
+                if (latest := agent_wire.decode_agent_entries(body)).session != state.session:
                     continue  # The machine was removed meanwhile, which must not empty the journal.
                 listed, version = latest, state.version
                 self._checks.update(listed.probed)

@@ -18,7 +18,7 @@ from waypost._client.connection import TLS_TIMEOUT_FACTOR, error_of
 from waypost._client.host_names import server_names
 from waypost._client.node_tls import connect_to_node
 from waypost._client.options import CONNECT_TIMEOUT_S
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
 from waypost._server.api.consul.errors import error_response
@@ -93,7 +93,7 @@ class Tunnels:
     """A pool of HTTP connections to one node."""
 
     def __init__(
-        self, address: Address, fingerprint: str, hello: Callable[[], wire.AgentTunnel]
+        self, address: Address, fingerprint: str, hello: Callable[[], agent_wire.AgentTunnel]
     ) -> None:
         """``hello`` returns the first frame, whose token changes when the agent renews a login."""
         self._address = address
@@ -199,7 +199,7 @@ class _Tunnel(asyncio.Protocol):
     def __init__(self, received: SharedLimit) -> None:
         self.account = ""
         self._received, self._counted = received, 0
-        self.hello: wire.AgentTunnel | None = None
+        self.hello: agent_wire.AgentTunnel | None = None
         self.used_s = 0.0
         self._transport: asyncio.Transport | None = None
         self._frames: FrameReader | None = FrameReader(HANDSHAKE_BYTES_MAX)

@@ -18,8 +18,8 @@ import msgspec
 
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.epochs.member import MemberStatus
-from waypost._protocol import wire
-from waypost._protocol.wire import UNREACHABLE, ClusterRequest, ClusterState, MemberView
+from waypost._protocol import admin_wire, wire
+from waypost._protocol.admin_wire import UNREACHABLE, ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.engine.etcd.external_log import ANYWAY, EtcdLogs
@@ -142,7 +142,7 @@ class Membership:
             )
         within_s = CHANGE_S + ELECTION_S + (PREFLIGHT_S if request.engine == ETCD else 0)
         body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
-        return wire.decode_cluster_state(body)
+        return admin_wire.decode_cluster_state(body)
 
     def _require_disk(self) -> None:
         if not self._me.has_disk:
@@ -152,7 +152,7 @@ class Membership:
             )
 
     async def _handle_cluster_request(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        request = wire.decode_cluster_request(body)
+        request = admin_wire.decode_cluster_request(body)
         if not self._leads():
             raise Unavailable("The leader has just changed. Try again.")
         return wire.encode(await self._perform(request))

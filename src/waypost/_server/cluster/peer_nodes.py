@@ -8,8 +8,9 @@ import msgspec
 
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._protocol.admin_wire import ClusterRequest, ClusterState, MemberView
+from waypost._protocol.provider_wire import Drained
 from waypost._protocol.versions import Build
-from waypost._protocol.wire import ClusterRequest, ClusterState, Drained, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.learners import MISSING_NS, NEAR_NS, Learners
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication

@@ -10,13 +10,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from waypost._protocol import certificates
 from waypost._protocol.credentials import (
     HEX_DIGITS_MIN,
+    INVITE_PREFIX,
     SECRET_BYTES,
     is_complete,
     is_random,
     secret_text,
     without_misplaced_secret,
 )
-from waypost._protocol.identities import INVITE_PREFIX
 from waypost.errors import Invalid
 
 _PREFIX: Final = "wps_"

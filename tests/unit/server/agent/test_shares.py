@@ -19,7 +19,7 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.health_checks import Check, is_live_agent
 from waypost._protocol.host_port import split_host_port
 from waypost._server.agent import (
@@ -504,11 +504,11 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
     answer, waiting = AgentListeners.answer_dns, list[bytes]()
 
     async def hang(
-        self: AgentListeners, request: wire.AgentQuery, sender: str, scope: None
-    ) -> wire.AgentReply:
+        self: AgentListeners, request: agent_wire.AgentQuery, sender: str, scope: None
+    ) -> agent_wire.AgentReply:
         if b"invalid" in request.query:
             if not request.may_forward:
-                return wire.AgentReply(b"", needs_upstream=True)
+                return agent_wire.AgentReply(b"", needs_upstream=True)
             waiting.append(request.query)
             await asyncio.Event().wait()
         return await answer(self, request, sender, scope)

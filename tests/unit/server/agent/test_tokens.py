@@ -12,7 +12,7 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client.connection import ClientOrigin, open_connection
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.commands import ReportCheck
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.identities import Grants
@@ -127,7 +127,7 @@ async def test_agent_cannot_report_the_checks_of_others(
     connection = await open_connection(registry.addresses[0], 10, ClientOrigin(registry))
 
     results = [ReportCheck("web", "web@m1", "", f"service:web:{n}", "passing") for n in (1, 2)]
-    report = wire.AgentResults(wire.AgentReport("m2", "127.0.0.2"), results)
+    report = agent_wire.AgentResults(agent_wire.AgentReport("m2", "127.0.0.2"), results)
     await connection.request(wire.AGENT_RESULTS, wire.encode(report))
     connection.abort("done")
 
@@ -143,7 +143,7 @@ async def test_results_of_an_agent_count_until_their_commit(
     token, agents = await allow(server, "evil", agent=("m1",)), server.features.agents
     client = server.registry.connection_tracker.enter("native", "127.0.0.1")
     principal = client.authenticate(token)
-    batch = wire.AgentResults(wire.AgentReport("m1", "127.0.0.1"), results)
+    batch = agent_wire.AgentResults(agent_wire.AgentReport("m1", "127.0.0.1"), results)
 
     with using_principal(principal), patch.object(agents.machines, "require_free_name"):
         stores = (agents.store(batch) for _ in range(20))

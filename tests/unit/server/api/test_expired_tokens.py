@@ -13,7 +13,7 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, bearer, connected, connection_string_for
 from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.test_login import SESSION, log_in
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.commands import Register
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.offers import serving
@@ -110,7 +110,7 @@ async def test_single_provider_of_each_api_outlives_its_token(node: LocalServer)
         await peer.register("agent", "a", node="m1")
         await peer.receive(
             wire.PIECE,
-            peer.request(wire.AGENT_REPORT, wire.AgentReport("m1", "127.1.0.9")),
+            peer.request(wire.AGENT_REPORT, agent_wire.AgentReport("m1", "127.1.0.9")),
         )
         await put("/v1/agent/service/register", json={"Name": "consul", "Check": check})
         await put(

@@ -16,7 +16,7 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import bearer, connected
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Apply, Deregister, Register, SetHealth
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.identities import Grants
@@ -269,8 +269,8 @@ async def test_lane_token_can_provide_a_lane_through_every_api(server: LocalServ
         await peer.write(SetHealth("web~fix", "n", "warning", ""))
         for kind, body, response in (
             (wire.LOAD, ["web~fix", "n", 1, 0, 0.5, 0.5, 0], wire.PACE),
-            (wire.VERIFY, wire.Verify("web~fix", "n"), wire.VERIFIED),
-            (wire.DRAIN, wire.Drain("web~fix", "n"), wire.DRAINED),
+            (wire.VERIFY, provider_wire.Verify("web~fix", "n"), wire.VERIFIED),
+            (wire.DRAIN, provider_wire.Drain("web~fix", "n"), wire.DRAINED),
         ):
             await peer.receive(response, peer.request(kind, body))
 

@@ -15,7 +15,7 @@ from tests.support.check_targets import hangs, responds_with, target
 from tests.support.native_peer import Peer
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import PutCheck, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
 from waypost.errors import Rejected
@@ -186,9 +186,9 @@ async def verified(at: str, **options: object) -> tuple[int, str]:
         for port in (listener.port, 1):
             instance = Instance("web", str(port), at, port)
             await peer.write(Register(instance))
-            frame_id = peer.request(wire.VERIFY, wire.Verify("web", instance.id))
+            frame_id = peer.request(wire.VERIFY, provider_wire.Verify("web", instance.id))
             try:
-                result = wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
+                result = provider_wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
                 output = result.why
                 assert result.reachable == (port == listener.port)
             except Rejected as error:

@@ -12,7 +12,7 @@ from typing import cast
 
 import msgspec
 
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._server.api.native.agent_apis import AgentApis
@@ -202,7 +202,7 @@ class NativeConnection(FramedConnection):
         if kind != wire.AGENT_TUNNEL or transport is None:
             return False
         try:
-            tunnel = wire.decode_agent_tunnel(body)
+            tunnel = agent_wire.decode_agent_tunnel(body)
             validate_node(NodeEntry(tunnel.name, tunnel.address))
             principal = self.client_info.identify(tunnel.token)
             namespace = tunnel.namespace and validate_namespace(tunnel.namespace)

@@ -19,14 +19,17 @@ import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, agent_wire, provider_wire, wire
 from waypost._protocol.attempts import ATTEMPT_REPORT_BYTES_MAX, decode_attempt_report
 from waypost._protocol.certificates import client_certificate, requested_key
 from waypost._protocol.commands import Command, Deregister, Detach, Origin, Outcome, encode_part
+from waypost._protocol.configuration import decode_configuration_request
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check, validate_node_name
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
+from waypost._protocol.readiness import decode_ready
+from waypost._protocol.rollouts import decode_rollout
 from waypost._protocol.traffic import REPORT_BYTES_MAX, Overdue, decode_overdue, decode_report
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.backup import Backup
@@ -266,7 +269,7 @@ class RequestHandler:
                 "A write cannot be deduplicated if its frame id is 0. Start frame ids at 1.",
                 field="id",
             )
-        commands = wire.decode_write(body)
+        commands = provider_wire.decode_write(body)
         is_registering = prepare_commands(commands, node, session, self._checks_from)
         node.admit("register" if is_registering else "deregister")
         write: list[Command] = [*commands]
@@ -308,7 +311,7 @@ class RequestHandler:
             case wire.HELLO:
                 self._hello(frame_id, wire.decode_hello(body))
             case wire.ATTACH:
-                self.session.attach(frame_id, wire.decode_attach(body))
+                self.session.attach(frame_id, provider_wire.decode_attach(body))
             case wire.DETACH:
                 self.session.detach(frame_id, wire.decode_text(body))
             case wire.LIST:
@@ -322,9 +325,9 @@ class RequestHandler:
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
-                self._drain(frame_id, wire.decode_drain(body))
+                self._drain(frame_id, provider_wire.decode_drain(body))
             case wire.VERIFY:
-                self._verify(frame_id, _bounded(wire.decode_verify(body)))
+                self._verify(frame_id, _bounded(provider_wire.decode_verify(body)))
             case wire.CHOICE:
                 self._watches.on_choice(frame_id, body)
             case wire.INSPECT:
@@ -333,15 +336,15 @@ class RequestHandler:
                     frame_id, wire.PIECE, lambda: inspect(request, features, self._reads)
                 )
             case wire.ROLLOUT:
-                rollout, rollouts = _bounded(wire.decode_rollout(body)), self._features.rollouts
+                rollout, rollouts = _bounded(decode_rollout(body)), self._features.rollouts
                 self._respond_later(
                     frame_id, wire.PIECE, lambda: rollouts.handle(rollout, self._client_address)
                 )
             case wire.READY:
-                ready = _bounded(wire.decode_ready(body))
+                ready = _bounded(decode_ready(body))
                 self._respond_later(frame_id, wire.PIECE, lambda: readiness_of(self._node, ready))
             case wire.LOAD:
-                self._load(frame_id, wire.decode_load(body))
+                self._load(frame_id, provider_wire.decode_load(body))
             case wire.TRAFFIC:
                 self._traffic(frame_id, body)
             case wire.ATTEMPTS:
@@ -357,7 +360,7 @@ class RequestHandler:
         send = self._connection.send
         match kind:
             case wire.CLUSTER:
-                self._cluster(frame_id, _bounded(wire.decode_cluster_request(body)))
+                self._cluster(frame_id, _bounded(admin_wire.decode_cluster_request(body)))
             case peer_frames.INVITED:
                 self._invited(frame_id, peer_frames.decode_invited(body))
             case wire.LOGIN:
@@ -366,7 +369,7 @@ class RequestHandler:
                 what = wire.decode_text(body)
                 self._respond_later(frame_id, wire.PIECE, lambda: self._backup.read(what))
             case wire.ACCESS:
-                access = _bounded(wire.decode_access_request(body))
+                access = _bounded(admin_wire.decode_access_request(body))
                 self._respond_later(
                     frame_id, wire.ALLOWED, lambda: self._features.identities.handle(access)
                 )
@@ -394,12 +397,12 @@ class RequestHandler:
     def _for_agent(self, kind: int, frame_id: int, body: bytes) -> None:
         agents = self._features.agents
         if kind == wire.AGENT_REPORT:
-            report = _bounded(wire.decode_agent_report(body))
+            report = _bounded(agent_wire.decode_agent_report(body))
             work = agents.machines.leave if report.is_leaving else agents.report
             work = agents.machines.note_stop if report.is_stopping else work
             self._respond_later(frame_id, wire.PIECE, partial(work, report), is_urgent=True)
         elif kind == wire.AGENT_RESULTS:
-            batch = _bounded(wire.decode_agent_results(body))
+            batch = _bounded(agent_wire.decode_agent_results(body))
             self._respond_later(frame_id, wire.PIECE, lambda: agents.store(batch), len(body))
         elif kind == wire.AGENT_ENTRIES:
             name = wire.decode_text(body)
@@ -407,7 +410,7 @@ class RequestHandler:
             listing = self._respond_later(frame_id, wire.PIECE, lambda: agents.entries(name))
             self._connection.wait_for(listing)
         elif kind == wire.AGENT_ACCOUNT:
-            request = _bounded(wire.decode_agent_account(body))
+            request = _bounded(agent_wire.decode_agent_account(body))
             self._require(kind, RUN_AGENT, request.name)
             if request.jwt:
                 issuers = self._features.workload_logins.issuers
@@ -416,7 +419,7 @@ class RequestHandler:
                 account = self._node.catalog.identities.by_token_hash.get(request.token_hash, "")
                 self._connection.send(wire.PIECE, frame_id, wire.encode(account))
         else:
-            query = _bounded(wire.decode_agent_query(body))
+            query = _bounded(agent_wire.decode_agent_query(body))
             self._require(kind, RUN_AGENT, query.name)
             scope = scope_of_agent(self._node.catalog.identities, query.namespace, self._principal)
             answer = partial(self._agent_apis.answer_dns, query, self._client_address, scope)
@@ -561,7 +564,7 @@ class RequestHandler:
             frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address)
         )
 
-    def _cluster(self, frame_id: int, request: wire.ClusterRequest) -> None:
+    def _cluster(self, frame_id: int, request: admin_wire.ClusterRequest) -> None:
         is_admin = self._principal is not None and self._principal.identity.grants.admin
         if request.operation != "status":
             if not is_admin and self._node.catalog.mode != "open":
@@ -640,7 +643,7 @@ class RequestHandler:
 
     # Slow requests
 
-    def _drain(self, frame_id: int, drain: wire.Drain) -> None:
+    def _drain(self, frame_id: int, drain: provider_wire.Drain) -> None:
         service = validate_service(drain.service)
         validate_fields(Deregister(service, drain.id, drain.incarnation))
         validate_instance_id(drain.id)
@@ -664,7 +667,7 @@ class RequestHandler:
             ),
         )
 
-    def _verify(self, frame_id: int, verify: wire.Verify) -> None:
+    def _verify(self, frame_id: int, verify: provider_wire.Verify) -> None:
         service = validate_service(verify.service)
         self._require(wire.VERIFY, "test the reachability of", service)
         instance = self._reads.record(service, verify.id).instance
@@ -679,7 +682,7 @@ class RequestHandler:
         return self._connection.client_info.address
 
     def _configure(self, frame_id: int, body: bytes) -> None:
-        request, operations = wire.decode_configuration_request(body), self._features.configuration
+        request, operations = decode_configuration_request(body), self._features.configuration
         self._respond_later(frame_id, wire.PIECE, lambda: operations.handle(request), len(body))
 
     def _respond_later(

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.health_checks import SEVERITIES, CheckState
 from waypost._protocol.identities import Grants, Whoami
 from waypost._server.features.container import Features
@@ -97,7 +97,7 @@ async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict
     return texts
 
 
-async def checked_of(reads: ReadView, service: str) -> wire.Checked:
+async def checked_of(reads: ReadView, service: str) -> provider_wire.Checked:
     """Return the health checks of a service's instances and their nodes, worst status first."""
     catalog, revision = reads.catalog, reads.revision
     checks, states = catalog.checks, list[CheckState]()
@@ -109,4 +109,4 @@ async def checked_of(reads: ReadView, service: str) -> wire.Checked:
     async for node in cooperatively(await sorted_cooperatively({*node_by_id.values()} - {""})):
         states += checks.of_node(node)
     states.sort(key=lambda state: -SEVERITIES[state.status])
-    return wire.Checked(revision, states[: wire.CHECKS_PER_RESPONSE_MAX], len(states))
+    return provider_wire.Checked(revision, states[: wire.CHECKS_PER_RESPONSE_MAX], len(states))

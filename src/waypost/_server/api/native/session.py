@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Attach, Command, Detach, Outcome, encode_part
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.catalog.permissions import session_of
@@ -51,7 +51,7 @@ class ConnectionSession:
         self.refusal: WaypostError | None = None
         """The error of the latest ATTACH request, which also fails the registrations behind it."""
 
-    def attach(self, frame_id: int, attach: wire.AttachSession) -> None:
+    def attach(self, frame_id: int, attach: provider_wire.AttachSession) -> None:
         """Handle an ATTACH request."""
         self.refusal = None
         validate_ttl(attach.ttl_ms)
@@ -124,7 +124,7 @@ class ConnectionSession:
                 self.disconnected()
         holds = self._features.registry.holdings(attach.session)
         can_verify = self._features.reachability.has_room(self.account)
-        attached = wire.Attached(revision, outcomes, holds, can_verify)
+        attached = provider_wire.Attached(revision, outcomes, holds, can_verify)
         connection.send(wire.OUTCOMES, request_id, wire.encode(attached))
 
     def not_attached(self, request_id: int, error: WaypostError) -> None:

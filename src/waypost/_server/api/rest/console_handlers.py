@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, get_args
 
 import msgspec
 
+from waypost._protocol.admin_wire import AccessRequest
 from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, PutKey
 from waypost._protocol.diagnostics import Failure, ServiceDetails
 from waypost._protocol.identities import grants_text
@@ -18,7 +19,7 @@ from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.key_names import full_key, short_key
 from waypost._protocol.overrides import REASON_CHARS_MAX
 from waypost._protocol.timestamps import parse_time
-from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
+from waypost._protocol.wire import AUDIT, Inspect
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request

@@ -17,8 +17,8 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
+from waypost._protocol.credentials import AuthMode
 from waypost._protocol.host_port import join_host_port, split_host_port
-from waypost._protocol.identities import AuthMode
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.errors import ERROR_HEADER

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.admin_wire import AccessRequest, AccessState, Ended, IdentityView
 from waypost._protocol.commands import (
     AddCredential,
     Command,
@@ -32,7 +33,7 @@ from waypost._protocol.identities import (
     validate_identity_name,
 )
 from waypost._protocol.trust_rules import TrustRule, oldest_first, rule_name_of, validate_trust_rule
-from waypost._protocol.wire import AccessRequest, AccessState, Ended, IdentityView, encode
+from waypost._protocol.wire import encode
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.audit.trail import time_text

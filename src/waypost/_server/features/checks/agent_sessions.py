@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.change_counters import COUNTERS, EPOCH_BYTES, counter_of
 from waypost._protocol.commands import (
     AddCredential,
@@ -43,7 +43,7 @@ from waypost._protocol.health_checks import (
     is_live_agent,
     validate_node,
 )
-from waypost._protocol.wire import Outcomes
+from waypost._protocol.provider_wire import Outcomes
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.machines import ALIVE_OUTPUT, Machines
 from waypost._server.features.checks.operations import CheckOperations
@@ -132,7 +132,7 @@ class AgentOperations:
         ):
             self._changes[:EPOCH_BYTES] = secrets.token_bytes(EPOCH_BYTES)
 
-    async def report(self, report: wire.AgentReport) -> wire.AgentState:
+    async def report(self, report: agent_wire.AgentReport) -> agent_wire.AgentState:
         """Open or renew an agent's session."""
         node = self._node
         if report.is_first:
@@ -153,13 +153,13 @@ class AgentOperations:
         if checks.of_node(report.name):
             version = checks.versions.setdefault(report.name, version)
         session, namespace = self._session_id(report.name), identity_namespace(PRINCIPAL.get())
-        return wire.AgentState(session, version, self._summarize_changes(), namespace)
+        return agent_wire.AgentState(session, version, self._summarize_changes(), namespace)
 
     def _session_id(self, name: NodeName) -> str:
         entry = self._node.catalog.nodes.entries.get(name) or NodeEntry(name)
         return f"{self._node.cluster}:{entry.revision}"
 
-    async def _fail_lost(self, report: wire.AgentReport) -> None:
+    async def _fail_lost(self, report: agent_wire.AgentReport) -> None:
         """Fail the checks that have failed on the agent, and those that have never had a result.
 
         The agent still probes the others, so their status is right.
@@ -177,7 +177,7 @@ class AgentOperations:
         with using_principal(None):
             await self._checks.report("", "", ALIVE, "passing", ALIVE_OUTPUT, node=name)
 
-    async def store(self, batch: wire.AgentResults) -> None:
+    async def store(self, batch: agent_wire.AgentResults) -> None:
         """Commit the results of the checks that run on this agent, and ignore all others.
 
         The agent has no grant for the services, so the registry writes the results itself.
@@ -220,7 +220,7 @@ class AgentOperations:
         is_here = result.node == name or key in catalog.nodes.with_id(name, result.id)
         return is_here and state is not None and agent_of(state.check)[0] == name
 
-    async def entries(self, name: NodeName) -> wire.AgentEntries:
+    async def entries(self, name: NodeName) -> agent_wire.AgentEntries:
         """List a machine's entries, and fail the checks that exceed their owner's share."""
         require_request(wire.AGENT_ENTRIES, RUN_AGENT, name)
         keys, ttls_ms = list(self._node.catalog.nodes.each_on(name)), dict[str, int]()
@@ -243,7 +243,7 @@ class AgentOperations:
                 probed.setdefault(owner, []).append(short)
         await self._fail(unprobed, _NO_ROOM_OUTPUT)
         ids = [abbreviated(each) for _, each in keys]
-        return wire.AgentEntries(ids, ttls_ms, probed, self._session_id(name))
+        return agent_wire.AgentEntries(ids, ttls_ms, probed, self._session_id(name))
 
     async def _states(self, name: NodeName) -> list[CheckState]:
         catalog = self._node.catalog

@@ -27,7 +27,7 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._protocol import wire
+from waypost._protocol import agent_wire, wire
 from waypost._protocol.commands import Command, PutCheck, PutNode, RemoveMachine
 from waypost._protocol.health_checks import (
     ALIVE,
@@ -67,7 +67,7 @@ class Machines:
     def session_of(self, name: NodeName) -> CheckState | None:
         return agent_session(self._node.catalog.checks.of_node(name))
 
-    def require_free_name(self, report: wire.AgentReport) -> None:
+    def require_free_name(self, report: agent_wire.AgentReport) -> None:
         """Raise ``Rejected`` if another live agent has the name or the key of a report's sender."""
         session = self.session_of(report.name)
         if session is not None and is_live_agent(session):
@@ -91,7 +91,7 @@ class Machines:
                     "machine was renamed, wait a few seconds."
                 )
 
-    async def join(self, report: wire.AgentReport) -> bool:
+    async def join(self, report: agent_wire.AgentReport) -> bool:
         """Give a report's sender a session and an entry. Return True if the session is new."""
         session = self.session_of(report.name)
         if is_live_agent(session) and self._has_session(report) and not self._new_entry(report):
@@ -114,7 +114,7 @@ class Machines:
             await self._write(PutNode(entry))
         return is_new
 
-    async def leave(self, report: wire.AgentReport) -> None:
+    async def leave(self, report: agent_wire.AgentReport) -> None:
         """Remove a machine for its agent, or by force if the report has no run.
 
         Raises:
@@ -134,7 +134,7 @@ class Machines:
         if session is None or not report.run or _is_held_by(session, report):
             await self._remove(RemoveMachine(name))
 
-    async def note_stop(self, report: wire.AgentReport) -> None:
+    async def note_stop(self, report: agent_wire.AgentReport) -> None:
         """Record that an agent stops cleanly. The session of its next process replaces the mark."""
         require_request(wire.AGENT_REPORT, "stop the agent of", report.name)
         await self._node.barrier()
@@ -143,7 +143,7 @@ class Machines:
             check = structs.replace(session.check, is_stopped=True)
             await self._write(PutCheck("", "", report.name, check))
 
-    def _has_session(self, report: wire.AgentReport) -> bool:
+    def _has_session(self, report: agent_wire.AgentReport) -> bool:
         session = self.session_of(report.name)
         return (
             session is not None
@@ -151,7 +151,7 @@ class Machines:
             and session.check.registered_from == report.address
         )
 
-    def _new_entry(self, report: wire.AgentReport) -> NodeEntry | None:
+    def _new_entry(self, report: agent_wire.AgentReport) -> NodeEntry | None:
         """Return the entry that describes a report's sender, or None if the catalog has it."""
         before = self._node.catalog.nodes.entries.get(report.name)
         entry = structs.replace(
@@ -159,13 +159,13 @@ class Machines:
         )
         return None if entry == before else structs.replace(entry, revision=0)
 
-    def _twins(self, report: wire.AgentReport) -> list[CheckState]:
+    def _twins(self, report: agent_wire.AgentReport) -> list[CheckState]:
         """Return the sessions that the sender's key has opened under other names."""
         names = self._node.catalog.nodes.with_node_id(_id_of(report.key))
         sessions = (self.session_of(name) for name in names if name != report.name)
         return [each for each in sessions if each is not None and _has_key(each, report.key)]
 
-    async def _remove_predecessors(self, report: wire.AgentReport) -> None:
+    async def _remove_predecessors(self, report: agent_wire.AgentReport) -> None:
         """Remove the instances that would be duplicated or revived by the sender's session."""
         session = self.session_of(report.name)
         if session is not None and not is_live_agent(session):
@@ -202,7 +202,7 @@ def _key_hash(key: bytes, name: NodeName) -> str:
     return sha256(sha256(key).digest() + name.encode()).hexdigest()[:32]
 
 
-def _holder_of(report: wire.AgentReport) -> str:
+def _holder_of(report: agent_wire.AgentReport) -> str:
     """Return the text by which a session identifies the process that sent a report."""
     return f"{report.run} {_key_hash(report.key, report.name)}"
 
@@ -211,6 +211,6 @@ def _has_key(session: CheckState, key: bytes) -> bool:
     return bool(key) and session.check.external.endswith(_key_hash(key, session.node))
 
 
-def _is_held_by(session: CheckState, report: wire.AgentReport) -> bool:
+def _is_held_by(session: CheckState, report: agent_wire.AgentReport) -> bool:
     is_same_run = session.check.external == _holder_of(report)
     return is_same_run and (bool(report.run) or session.check.registered_from == report.address)

@@ -11,7 +11,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
-from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS
+from waypost._protocol.credentials import WARN_OF_END_MS
+from waypost._protocol.identities import ANYONE, LOCAL
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of

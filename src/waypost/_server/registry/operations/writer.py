@@ -34,7 +34,7 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.wire import Outcomes
+from waypost._protocol.provider_wire import Outcomes
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import PROTOCOL, Principal
 from waypost._server.registry.node import Node

@@ -8,8 +8,8 @@ and to ``FilteredCatalog``.
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Protocol
 
+from waypost._protocol.credentials import AuthMode
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
-from waypost._protocol.identities import AuthMode
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.events import EventLog

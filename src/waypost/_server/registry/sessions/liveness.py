@@ -22,7 +22,8 @@ from waypost._protocol.commands import (
     Sweep,
     encode_part,
 )
-from waypost._protocol.trust_rules import RENEWAL_GRACE_MS, rule_name_of
+from waypost._protocol.credentials import RENEWAL_GRACE_MS
+from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.catalog.leases import report_of_silence
 from waypost._server.catalog.state import Applied

@@ -6,8 +6,8 @@ The revisions of this view are used only to invalidate caches, and cannot be com
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
+from waypost._protocol.credentials import AuthMode
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import AuthMode
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.tables.events import EventLog

@@ -15,8 +15,9 @@ from msgspec import structs
 
 from waypost._protocol import wire
 from waypost._protocol.commands import CloseLockSession, Deregister, DropNode, FireEvent, ReadKey
+from waypost._protocol.credentials import AuthMode
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
-from waypost._protocol.identities import AuthMode, Identity
+from waypost._protocol.identities import Identity
 from waypost._protocol.key_names import quoted_key
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.permissions import denied, may, may_request, may_see_namespace

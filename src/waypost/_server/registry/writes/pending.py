@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from waypost._protocol.commands import Outcome
-from waypost._protocol.wire import Outcomes
+from waypost._protocol.provider_wire import Outcomes
 from waypost.errors import TimedOut, WaypostError
 
 WRITE_TIMEOUT_S: Final = 5.0

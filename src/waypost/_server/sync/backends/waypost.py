@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from waypost._client.connect import ADDRESS_VARIABLE
 from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.addresses import ADDRESS_DEFAULT, parse_addresses
 from waypost._protocol.commands import (
     ClientCommand,
@@ -230,7 +230,7 @@ class WaypostBackend(Backend):
             half = len(steps) // 2
             return await self.write(steps[:half]) + await self.write(steps[half:])
         refusals = [""] * len(steps)
-        outcomes = wire.decode_outcomes(response).outcomes if response else []
+        outcomes = provider_wire.decode_outcomes(response).outcomes if response else []
         for (at, _), outcome in zip(commands, outcomes, strict=True):
             if isinstance(outcome, Refused) and outcome.code not in _ALREADY_GONE:
                 refusals[at] = outcome.message

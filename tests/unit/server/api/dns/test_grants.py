@@ -4,8 +4,8 @@ from dnslib import RCODE
 
 from tests.support.dns_client import DnsClient, running_dns
 from tests.unit.server.api.tokens import enforce
+from waypost._protocol.admin_wire import AccessRequest
 from waypost._protocol.identities import DNS, Grants
-from waypost._protocol.wire import AccessRequest
 
 
 async def code(dns: DnsClient, name: str) -> str:

@@ -13,7 +13,7 @@ from tests.support.native_peer import number
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import wait_until
 from tests.unit.server.api.native.large_instances import fill, large_registration
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Register
 from waypost._protocol.frames import encode_frame
 from waypost._server.api.native.framed_connection import WRITES_UNDER_WAY_MAX
@@ -210,7 +210,7 @@ async def test_thousands_of_pipelined_writes_get_responses(
     )
 
     for n in range(count):
-        number(wire.decode_outcomes(await peer.receive(wire.OUTCOMES, n + 10)).outcomes[0])
+        number(provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, n + 10)).outcomes[0])
     assert native.record("orders", f"o-{(count - 1) % 50}").instance.version == f"{count - 1}"
 
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.native_harness import CLUSTER, NativeHarness, native_harness
 from tests.support.native_peer import Peer, number, refusal
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import (
     Deregister,
     PutCheck,
@@ -179,7 +179,7 @@ async def test_unknown_fields_do_not_reach_the_log(native: NativeHarness) -> Non
     instance = b"\x9e" + fields + deep
     peer.raw(encode_frame(wire.WRITE, 7, b"\x91\x95\x01" + instance + b"\xa0\xa7passing\xa0"))
 
-    outcomes = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7))
+    outcomes = provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7))
 
     assert number(outcomes.outcomes[0]) == 1
     assert native.record("orders", "o-1").instance.host == "10.0.0.1"
@@ -216,7 +216,7 @@ async def test_check_is_put_and_reported_in_a_write(native: NativeHarness) -> No
         ],
     )
 
-    outcomes = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, frame_id)).outcomes
+    outcomes = provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, frame_id)).outcomes
     assert outcomes[1:3] == [0, 0]
     assert isinstance(outcomes[3], Refused)
     assert native.record("orders", "o-1").health == "warning"
@@ -244,7 +244,7 @@ async def test_registration_with_checks_is_atomic(native: NativeHarness) -> None
     assert incarnation == native.record("orders", "o-1").instance.incarnation
     assert native.record("orders", "o-1").why.startswith("check 'tcp' ")
     frame_id = peer.request(wire.CHECKS, "orders")
-    checked = wire.decode_checked(await peer.receive(wire.CHECKED, frame_id))
+    checked = provider_wire.decode_checked(await peer.receive(wire.CHECKED, frame_id))
     retained = msgspec.structs.replace(check, registered_from="127.0.0.1")
     assert [(state.id, state.check) for state in checked.checks] == [("o-1", retained)]
     assert checked.count == 1
@@ -315,14 +315,14 @@ async def test_pipelined_requests_are_applied_in_order(
     peer = await native.connect(hello=False)
 
     peer.send_frame(wire.HELLO, 1, wire.Hello(1))
-    peer.send_frame(wire.ATTACH, 2, wire.AttachSession("s", 9_000, 0))
+    peer.send_frame(wire.ATTACH, 2, provider_wire.AttachSession("s", 9_000, 0))
     peer.send_frame(wire.WRITE, 3, [Reg(ORDERS, "s")])
     peer.send_frame(wire.WRITE, 4, [SetHealth("orders", "o-1", "critical")])
     peer.send_frame(wire.WRITE, 5, [Deregister("orders", "o-1")])
 
     await peer.receive(wire.WELCOME, 1)
     for request in (2, 3, 4, 5):
-        response = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, request))
+        response = provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, request))
         number(response.outcomes[0])
     assert native.find("orders", "o-1") is None
 
@@ -331,13 +331,15 @@ async def test_frame_id_may_be_reused_concurrently(native: NativeHarness) -> Non
     peer = await native.connect()
 
     peer.send_frame(wire.WRITE, 7, [Reg(ORDERS)])
-    peer.send_frame(wire.ATTACH, 7, wire.AttachSession("s", 9_000, 0))
+    peer.send_frame(wire.ATTACH, 7, provider_wire.AttachSession("s", 9_000, 0))
     peer.send_frame(wire.WRITE, 7, [Reg(ORDERS, "s")])
     peer.send_frame(wire.DETACH, 7, "s")
 
     refused = await peer.fault(7)  # DETACH arrived before ATTACH had completed.
     assert "Only the session that is attached" in refused.message
-    responses = [wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7)) for _ in range(3)]
+    responses = [
+        provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7)) for _ in range(3)
+    ]
     assert [number(a.outcomes[0]) for a in responses] == [1, 2, 3]
     # The lease can expire only if the node has recorded the attachment from the right response.
     await native.advance(9)
@@ -464,10 +466,10 @@ async def test_listening_instance_is_reachable(native: NativeHarness) -> None:
     port = listener.sockets[0].getsockname()[1]
     await peer.write(Reg(Instance("orders", "o-1", "127.0.0.1", port)))
 
-    frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
+    frame_id = peer.request(wire.VERIFY, provider_wire.Verify("orders", "o-1"))
 
-    verified = wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
-    assert verified == wire.Verified(True, "", "127.0.0.1")
+    verified = provider_wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
+    assert verified == provider_wire.Verified(True, "", "127.0.0.1")
     listener.close()
 
 
@@ -475,9 +477,9 @@ async def test_unreachable_instance_is_reported_with_a_fix(native: NativeHarness
     peer = await native.connect()
     await peer.write(Reg(Instance("orders", "o-1", "127.0.0.1", 1)))
 
-    frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
+    frame_id = peer.request(wire.VERIFY, provider_wire.Verify("orders", "o-1"))
 
-    verified = wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
+    verified = provider_wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
     assert not verified.reachable
     assert "Cannot connect to 127.0.0.1:1 " in verified.why
     assert "the provider is listening" in verified.why
@@ -489,9 +491,9 @@ async def test_malformed_host_is_reported_as_unreachable(native: NativeHarness, 
     peer = await native.connect()
     await peer.write(Reg(Instance("orders", "o-1", host, 9)))
 
-    frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
+    frame_id = peer.request(wire.VERIFY, provider_wire.Verify("orders", "o-1"))
 
-    assert not wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id)).reachable
+    assert not provider_wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id)).reachable
 
 
 async def test_unknown_instance_cannot_be_verified_or_drained(native: NativeHarness) -> None:
@@ -502,9 +504,9 @@ async def test_unknown_instance_cannot_be_verified_or_drained(native: NativeHarn
         ("orders", "o-2", "unknown-instance"),
         ("invoices", "o-1", "unknown-service"),
     ]:
-        frame_id = peer.request(wire.VERIFY, wire.Verify(service, instance_id))
+        frame_id = peer.request(wire.VERIFY, provider_wire.Verify(service, instance_id))
         assert (await peer.fault(frame_id)).code == code
-        frame_id = peer.request(wire.DRAIN, wire.Drain(service, instance_id))
+        frame_id = peer.request(wire.DRAIN, provider_wire.Drain(service, instance_id))
         assert (await peer.fault(frame_id)).code == code
 
 
@@ -513,7 +515,7 @@ async def test_drain_deadline_out_of_range_is_rejected(native: NativeHarness) ->
     await peer.register("orders", "o-1")
 
     for deadline_ms in (-1, DRAIN_MS_MAX + 1):
-        frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", deadline_ms))
+        frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", deadline_ms))
         assert (await peer.fault(frame_id)).field == "deadline"
     assert native.record("orders", "o-1").health == "passing"
 
@@ -525,7 +527,7 @@ async def test_slow_requests_per_connection_are_limited(native: NativeHarness) -
     await watcher.receive(wire.SNAPSHOT, 7)
 
     for n in range(300):
-        peer.send_frame(wire.DRAIN, 1_000 + n, wire.Drain("orders", "o-1", 60_000))
+        peer.send_frame(wire.DRAIN, 1_000 + n, provider_wire.Drain("orders", "o-1", 60_000))
 
     refused = [await peer.frame() for _ in range(300 - 256)]
     assert {wire.decode_fault(body).code for _, _, body in refused} == {"overloaded"}
@@ -540,7 +542,7 @@ async def test_disconnect_cancels_pending_drains(native: NativeHarness) -> None:
     before = asyncio.all_tasks()
 
     for n in range(10):
-        peer.send_frame(wire.DRAIN, 100 + n, wire.Drain("orders", "o-1", 60_000))
+        peer.send_frame(wire.DRAIN, 100 + n, provider_wire.Drain("orders", "o-1", 60_000))
     await wait_until(lambda: len(asyncio.all_tasks()) >= len(before) + 10, "all drains are waiting")
     peer.abort()
 
@@ -575,7 +577,7 @@ async def test_write_retried_on_another_connection_is_applied_once(
     two.send_frame(wire.WRITE, 7, register)
 
     assert await two.receive(wire.OUTCOMES, 7) == first
-    assert native.record("orders", "o-1").revision == wire.decode_outcomes(first).revision
+    assert native.record("orders", "o-1").revision == provider_wire.decode_outcomes(first).revision
 
 
 async def test_writes_of_other_clients_are_not_deduplicated(native: NativeHarness) -> None:
@@ -585,7 +587,7 @@ async def test_writes_of_other_clients_are_not_deduplicated(native: NativeHarnes
     revisions = []
     for peer in (one, two, two):
         peer.send_frame(wire.WRITE, 7, [Reg(ORDERS)])
-        outcomes = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7))
+        outcomes = provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7))
         revisions.append(outcomes.revision)
 
     assert revisions == [1, 2, 3]

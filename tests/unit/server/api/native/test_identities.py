@@ -9,7 +9,7 @@ from tests.support.native_peer import Peer, number
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import token_for
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, agent_wire, provider_wire, wire
 from waypost._protocol.commands import Deregister, Register, SetHealth
 from waypost._protocol.identities import ANYONE, Grants, sha256_of
 from waypost.errors import Denied, Rejected, Unauthenticated
@@ -27,10 +27,10 @@ class AccessClient:
         self.peer = peer
 
     async def request(
-        self, operation: wire.AccessOperation, name: str = "", **more: Any
-    ) -> wire.AccessState:
-        frame_id = self.peer.request(wire.ACCESS, wire.AccessRequest(operation, name, **more))
-        return wire.decode_access_state(await self.peer.receive(wire.ALLOWED, frame_id))
+        self, operation: admin_wire.AccessOperation, name: str = "", **more: Any
+    ) -> admin_wire.AccessState:
+        frame_id = self.peer.request(wire.ACCESS, admin_wire.AccessRequest(operation, name, **more))
+        return admin_wire.decode_access_state(await self.peer.receive(wire.ALLOWED, frame_id))
 
     async def allow(self, name: str, grants: Grants | None = None, **more: Any) -> Peer:
         """Create an identity, and connect with its token."""
@@ -57,23 +57,23 @@ BODIES: dict[int, object] = {
     wire.RESOLVE: wire.Resolve("orders"),
     wire.WATCH: wire.Watch("orders"),
     wire.CHECKS: "orders",
-    wire.DRAIN: wire.Drain("orders", "o-1"),
-    wire.VERIFY: wire.Verify("orders", "o-1"),
+    wire.DRAIN: provider_wire.Drain("orders", "o-1"),
+    wire.VERIFY: provider_wire.Verify("orders", "o-1"),
     wire.LOAD: ("orders", "o-1"),
     wire.TRAFFIC: ("pay", 5_000, {"orders": [("o-1", "", (1, 1))]}),
     wire.ATTEMPTS: {"attempts": [{"service": "orders", "status": 503}]},
     wire.OVERDUE: ("orders", "o-1"),
     wire.READY: ("orders", "1"),
-    wire.CLUSTER: wire.ClusterRequest("status"),
+    wire.CLUSTER: admin_wire.ClusterRequest("status"),
     wire.BACKUP: "default",
-    wire.ACCESS: wire.AccessRequest("list"),
+    wire.ACCESS: admin_wire.AccessRequest("list"),
     wire.AUDIT: 1_000,
     wire.ACCESS_LOG: 1_000,
-    wire.AGENT_REPORT: wire.AgentReport("orders", "127.1.0.1"),
-    wire.AGENT_RESULTS: wire.AgentResults(wire.AgentReport("orders", "127.1.0.1"), []),
+    wire.AGENT_REPORT: agent_wire.AgentReport("orders", "127.1.0.1"),
+    wire.AGENT_RESULTS: agent_wire.AgentResults(agent_wire.AgentReport("orders", "127.1.0.1"), []),
     wire.AGENT_ENTRIES: "orders",
-    wire.AGENT_ACCOUNT: wire.AgentAccount("orders", bytes(32)),
-    wire.AGENT_DNS: wire.AgentQuery("orders", b"", False),
+    wire.AGENT_ACCOUNT: agent_wire.AgentAccount("orders", bytes(32)),
+    wire.AGENT_DNS: agent_wire.AgentQuery("orders", b"", False),
 }
 # A tunnel is opened instead of HELLO, so it cannot be requested on an established connection.
 RESTRICTED = [k for k in REQUESTS if ANYTHING not in REQUESTS[k] and k != wire.AGENT_TUNNEL]
@@ -178,7 +178,7 @@ async def test_write_in_flight_during_revocation_is_refused(
     admin = await administer(native)
     orders = await admin.allow("orders")
     native.gate.hold()
-    revoking = admin.peer.request(wire.ACCESS, wire.AccessRequest("revoke", "orders"))
+    revoking = admin.peer.request(wire.ACCESS, admin_wire.AccessRequest("revoke", "orders"))
     await wait_until(lambda: native.node.replica.waiting_commands > 0, "the revocation is queued")
     orders.request(wire.WRITE, [Register(ORDERS)])
     await wait_until(lambda: native.node.replica.waiting_commands > 2, "the write is queued")
@@ -196,7 +196,9 @@ async def test_write_in_flight_during_rotation_is_applied_once(
     await admin.allow("orders")
     orders = await admin.connect("orders", "a client")
     native.gate.hold()
-    more = wire.AccessRequest("rotate", "orders", sha256=sha256_of(token_for("new")), ms=60_000)
+    more = admin_wire.AccessRequest(
+        "rotate", "orders", sha256=sha256_of(token_for("new")), ms=60_000
+    )
     rotating = admin.peer.request(wire.ACCESS, more)
     await wait_until(lambda: native.node.replica.waiting_commands > 0, "the rotation is queued")
     frame_id = orders.request(wire.WRITE, [Register(ORDERS)])
@@ -205,9 +207,9 @@ async def test_write_in_flight_during_rotation_is_applied_once(
     native.gate.release()
 
     await admin.peer.receive(wire.ALLOWED, rotating)
-    first = wire.decode_outcomes(await orders.receive(wire.OUTCOMES, frame_id))
+    first = provider_wire.decode_outcomes(await orders.receive(wire.OUTCOMES, frame_id))
     orders.send_frame(wire.WRITE, frame_id, [Register(ORDERS)])
-    assert wire.decode_outcomes(await orders.receive(wire.OUTCOMES, frame_id)) == first
+    assert provider_wire.decode_outcomes(await orders.receive(wire.OUTCOMES, frame_id)) == first
     assert number(first.outcomes[0]) == native.record("orders", "o-1").instance.incarnation
 
 
@@ -222,7 +224,9 @@ async def test_session_id_is_useless_to_another_identity(native: NativeHarness) 
 
     await attacker.attach("s")
     await attacker.receive(wire.OUTCOMES, attacker.request(wire.DETACH, "s"))
-    await attacker.fault(attacker.request(wire.ATTACH, wire.AttachSession(shown, 1_000, 0)))
+    await attacker.fault(
+        attacker.request(wire.ATTACH, provider_wire.AttachSession(shown, 1_000, 0))
+    )
 
     assert native.record("orders", "o-1").session == shown
     assert not native.record("orders", "o-1").suspect

@@ -5,7 +5,7 @@ import contextlib
 from tests.support.native_harness import NativeHarness
 from tests.support.native_peer import refusal
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Attach, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
 from waypost._protocol.offers import serving
@@ -30,7 +30,7 @@ async def test_invalid_ttl_or_grace_is_rejected(native: NativeHarness) -> None:
         (1_000, 1_001, "grace"),
         (1_000, -1, "grace"),
     ]:
-        frame_id = peer.request(wire.ATTACH, wire.AttachSession("s", ttl_ms, grace_ms))
+        frame_id = peer.request(wire.ATTACH, provider_wire.AttachSession("s", ttl_ms, grace_ms))
         assert (await peer.fault(frame_id)).field == field
     assert native.node.revision == 0
 
@@ -41,7 +41,7 @@ async def test_invalid_session_name_is_rejected(
     peer = await native.connect()
 
     for session in ("", "s" * (SESSION_CHARS_MAX + 1), "lease:orders/o-1"):
-        frame_id = peer.request(wire.ATTACH, wire.AttachSession(session, 1_000, 0))
+        frame_id = peer.request(wire.ATTACH, provider_wire.AttachSession(session, 1_000, 0))
         assert (await peer.fault(frame_id)).field == "session"
 
 
@@ -49,7 +49,7 @@ async def test_connection_holds_at_most_one_session(native: NativeHarness) -> No
     peer = await native.connect()
     await peer.attach("mine")
 
-    frame_id = peer.request(wire.ATTACH, wire.AttachSession("another", 1_000, 0))
+    frame_id = peer.request(wire.ATTACH, provider_wire.AttachSession("another", 1_000, 0))
 
     assert (await peer.fault(frame_id)).field == "session"
 
@@ -59,8 +59,8 @@ async def test_second_attach_is_rejected_while_the_first_is_pending(
 ) -> None:
     peer = await native.connect()
 
-    peer.send_frame(wire.ATTACH, 7, wire.AttachSession("mine", 1_000, 0))
-    peer.send_frame(wire.ATTACH, 8, wire.AttachSession("another", 1_000, 0))
+    peer.send_frame(wire.ATTACH, 7, provider_wire.AttachSession("mine", 1_000, 0))
+    peer.send_frame(wire.ATTACH, 8, provider_wire.AttachSession("another", 1_000, 0))
 
     assert (await peer.fault(8)).field == "session"
     await peer.receive(wire.OUTCOMES, 7)
@@ -198,8 +198,8 @@ async def test_attach_returns_the_instances_of_the_session(native: NativeHarness
     incarnation = await old.register("orders", "o-1", "s")
     await old.register("orders", "o-2")
 
-    request = new.request(wire.ATTACH, wire.AttachSession("s", 9_000, 2_000))
-    attached = wire.decode_attached(await new.receive(wire.OUTCOMES, request))
+    request = new.request(wire.ATTACH, provider_wire.AttachSession("s", 9_000, 2_000))
+    attached = provider_wire.decode_attached(await new.receive(wire.OUTCOMES, request))
 
     assert attached.holds == [wire.Holding("orders", "o-1", incarnation)]
     assert attached.revision == native.node.revision
@@ -250,7 +250,7 @@ async def test_superseded_session_is_notified_and_cannot_write(
     received = wire.decode_holding(await old.receive(wire.SUPERSEDED, 0))
     assert received == wire.Holding("orders", "o-1", second)
 
-    request = old.request(wire.DRAIN, wire.Drain("orders", "o-1", 0, first))
+    request = old.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", 0, first))
     assert (await old.fault(request)).code == "superseded"
     old.abort()
     await wait_until(lambda: native.node.clients.connections == 1, "the old connection is closed")
@@ -281,7 +281,7 @@ async def test_disconnect_during_attach_leaves_no_session(
     peer = await native.connect()
     native.gate.hold()
 
-    peer.send_frame(wire.ATTACH, 7, wire.AttachSession("s", 9_000, 2_000))
+    peer.send_frame(wire.ATTACH, 7, provider_wire.AttachSession("s", 9_000, 2_000))
     peer.send_frame(wire.WRITE, 8, [Register(ORDERS, "s")])
     await peer.fence()
     peer.close()
@@ -391,7 +391,7 @@ async def test_registration_in_an_ended_session_is_refused(native: NativeHarness
     peer.send_frame(wire.WRITE, 8, [Register(ORDERS, "s")])
 
     await peer.receive(wire.OUTCOMES, 7)
-    refused = refusal(wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 8)))
+    refused = refusal(provider_wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 8)))
     assert refused.code == "unknown-session"
 
 

@@ -5,7 +5,7 @@ import pytest
 from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import Peer
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Deregister, Register, SetHealth
 from waypost._server.catalog.history import History
 from waypost._server.registry.observers import BOOKMARK_NS
@@ -273,7 +273,7 @@ async def test_drain_waits_for_every_watcher_to_confirm(native: NativeHarness) -
         watcher.send_frame(wire.WATCH, 7, wire.Watch(service))
         await watcher.receive(wire.SNAPSHOT, 7)
 
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", 60_000))
     for watcher in (first, second):
         assert await peer.fence() == []  # The drain is still waiting.
         changes = wire.decode_changes(await watcher.receive(wire.CHANGES, 7))
@@ -282,8 +282,8 @@ async def test_drain_waits_for_every_watcher_to_confirm(native: NativeHarness) -
         watcher.send_frame(wire.SEEN, 7, changes.revision)
         await watcher.fence()
 
-    drained = wire.decode_drained(await peer.receive(wire.DRAINED, frame_id))
-    assert drained == wire.Drained(2, 2, 0, ())
+    drained = provider_wire.decode_drained(await peer.receive(wire.DRAINED, frame_id))
+    assert drained == provider_wire.Drained(2, 2, 0, ())
     assert (await peer.resolve("orders")).records == []
 
 
@@ -292,7 +292,7 @@ async def test_only_a_drain_requests_a_confirmation(native: NativeHarness) -> No
     await watcher.receive(wire.SNAPSHOT, await watch(watcher))
     await peer.register("orders", "o-1")
 
-    peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", 60_000))
     kinds = [(await watcher.frame())[0] for _ in range(3)]
     await peer.register("orders", "o-2")
     kinds += [(await watcher.frame())[0], *(frame[0] for frame in await watcher.fence())]
@@ -307,7 +307,7 @@ async def test_drain_waits_for_a_watch_that_begins_meanwhile(
     peer, first, second = [await native.connect() for _ in range(3)]
     await peer.register("orders", "o-1")
     await first.receive(wire.SNAPSHOT, first_id := await watch(first))
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", 60_000))
     await first.receive(wire.CHANGES, first_id)
     await first.receive(wire.CONFIRM, first_id)
 
@@ -319,8 +319,8 @@ async def test_drain_waits_for_a_watch_that_begins_meanwhile(
     assert [await peer.fence() for _ in range(3)] == [[]] * 3  # The drain is still waiting.
     second.send_frame(wire.SEEN, second_id, 2)
 
-    drained = wire.decode_drained(await peer.receive(wire.DRAINED, frame_id))
-    assert drained == wire.Drained(2, 2, 0, ())
+    drained = provider_wire.decode_drained(await peer.receive(wire.DRAINED, frame_id))
+    assert drained == provider_wire.Drained(2, 2, 0, ())
 
 
 async def test_confirmation_is_requested_after_the_whole_snapshot(native: NativeHarness) -> None:
@@ -329,7 +329,7 @@ async def test_confirmation_is_requested_after_the_whole_snapshot(native: Native
     await peer.write(*(Register(Instance("orders", f"n{n}", "127.1.0.1", 1)) for n in range(count)))
     await first.receive(wire.BOOKMARK, first_id := await watch(first, since=1))
     await peer.register("orders", "o-1")
-    peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", 60_000))
     for kind in (wire.CHANGES, wire.CHANGES, wire.CONFIRM):
         await first.receive(kind, first_id)
 
@@ -348,13 +348,13 @@ async def test_drain_counts_unconfirmed_watchers_at_its_deadline(native: NativeH
     await watcher.receive(wire.SNAPSHOT, 7)
     await watcher.receive(wire.SNAPSHOT, 8)
 
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", CONFIRMATION_MS))
+    frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", CONFIRMATION_MS))
     await watcher.receive(wire.CHANGES, 7)
     watcher.send_frame(wire.SEEN, 7, 2)
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(
-        2, 2, 1, ()
-    )
+    assert provider_wire.decode_drained(
+        await peer.receive(wire.DRAINED, frame_id)
+    ) == provider_wire.Drained(2, 2, 1, ())
     assert native.record("orders", "o-1").health == "draining"
 
 
@@ -362,11 +362,11 @@ async def test_drain_without_watchers_does_not_wait(native: NativeHarness) -> No
     peer = await native.connect()
     await peer.register("orders", "o-1")
 
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", 60_000))
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(
-        2, 0, 0, ()
-    )
+    assert provider_wire.decode_drained(
+        await peer.receive(wire.DRAINED, frame_id)
+    ) == provider_wire.Drained(2, 0, 0, ())
 
 
 async def test_confirming_an_unsent_revision_does_not_complete_a_drain(
@@ -380,9 +380,9 @@ async def test_confirming_an_unsent_revision_does_not_complete_a_drain(
     watcher.send_frame(wire.SEEN, 99, 1)
     await watcher.fence()
 
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 20))
+    frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", 20))
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
+    assert provider_wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
 
 
 @pytest.mark.virtual_time
@@ -394,11 +394,11 @@ async def test_watcher_that_is_dropped_as_idle_has_not_seen_a_drain(native: Nati
     await native.advance(7)
     peer = await native.connect()
 
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", CONFIRMATION_MS))
+    frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", CONFIRMATION_MS))
     await watcher.receive(wire.CHANGES, 7)
     await native.advance(1, check_idle=True)
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
+    assert provider_wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
     assert len(native.server.connections) == 1
 
 
@@ -414,14 +414,14 @@ async def test_watcher_that_loses_its_connection_has_not_seen_a_drain(
     watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await watcher.receive(wire.SNAPSHOT, 7)
 
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", CONFIRMATION_MS))
+    frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", CONFIRMATION_MS))
     await watcher.receive(wire.CHANGES, 7)
     if end == "reset":
         watcher.reset()
     else:
         assert connection.client_info.give_way()
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
+    assert provider_wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)).unseen == 1
 
 
 async def test_watcher_that_leaves_does_not_delay_a_drain(native: NativeHarness) -> None:
@@ -430,11 +430,11 @@ async def test_watcher_that_leaves_does_not_delay_a_drain(native: NativeHarness)
     watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await watcher.receive(wire.SNAPSHOT, 7)
 
-    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    frame_id = peer.request(wire.DRAIN, provider_wire.Drain("orders", "o-1", 60_000))
     await watcher.receive(wire.CHANGES, 7)
     await watcher.fence()  # Unread data would turn the close into a reset.
     watcher.close()
 
-    assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(
-        2, 1, 0, ()
-    )
+    assert provider_wire.decode_drained(
+        await peer.receive(wire.DRAINED, frame_id)
+    ) == provider_wire.Drained(2, 1, 0, ())

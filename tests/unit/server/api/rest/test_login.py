@@ -8,7 +8,7 @@ import pytest
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from waypost._client.admin import read_audit, request_access, request_cluster
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, wire
 from waypost._protocol.identities import sha256_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import LOGOUTS_MAX, IdentityTable
@@ -172,7 +172,7 @@ async def test_viewer_cannot_write_or_read_keys_and_backups(
     assert (await server.request("/api/v1/overview", headers=session)).json()["members"]
     assert '"ann"' in (await server.request("/api/v1/history", headers=session)).text
     assert "put-key" in await lines(server, token, wire.AUDIT)
-    assert (await request_cluster(address, wire.ClusterRequest("status"))).members
+    assert (await request_cluster(address, admin_wire.ClusterRequest("status"))).members
 
     for path in ("/api/v1/snapshot", "/v1/kv/db"):
         await server.request(path, 403, headers=bearer(token))
@@ -187,10 +187,10 @@ async def test_viewer_cannot_write_or_read_keys_and_backups(
     )
     for operation in ("upgrade", "transfer"):
         with pytest.raises(Denied):
-            await request_cluster(address, wire.ClusterRequest(operation))
+            await request_cluster(address, admin_wire.ClusterRequest(operation))
     for change in ("allow", "revoke", "secure", "enforce", "invite", "rotate-secret"):
         with pytest.raises(Denied, match="Only an admin"):
-            await request_access(address, wire.AccessRequest(change, "vic"))
+            await request_access(address, admin_wire.AccessRequest(change, "vic"))
 
 
 async def test_viewer_sees_check_results_but_not_credentials(server: LocalServer) -> None:

@@ -31,6 +31,7 @@ from tests.support.clients.xds.reports import (
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import enforce, token_for
+from waypost._protocol.admin_wire import AccessRequest
 from waypost._protocol.identities import Grants
 from waypost._protocol.traffic import (
     REPORT_BYTES_MAX,
@@ -40,7 +41,6 @@ from waypost._protocol.traffic import (
     TrafficReport,
     bucket_of,
 )
-from waypost._protocol.wire import AccessRequest
 from waypost._server.api.xds import report_streams
 from waypost._server.api.xds.report_streams import CPU_US_PER_S, ReportBudget
 from waypost._server.api.xds.resources import CDS, RDS, encode_resource

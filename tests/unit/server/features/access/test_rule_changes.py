@@ -25,6 +25,7 @@ from tests.unit.server.features.access.test_workload_logins import (
 )
 from waypost._client.admin import read_status
 from waypost._client.registry import core_of
+from waypost._protocol.admin_wire import Ended
 from waypost._protocol.claims import Claims
 from waypost._protocol.commands import (
     ActFor,
@@ -40,7 +41,6 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.identities import Credential, Grants, Identity
 from waypost._protocol.trust_rules import TrustRule
-from waypost._protocol.wire import Ended
 from waypost._server.catalog import identities, trust_rules
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.snapshot_format import dump, load

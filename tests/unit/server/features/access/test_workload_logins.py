@@ -35,7 +35,7 @@ from tests.unit.server.catalog.feed import Feed
 from waypost._client.admin import read_status, request_access
 from waypost._client.channel import Channel
 from waypost._client.registry import core_of
-from waypost._protocol import wire
+from waypost._protocol import admin_wire, wire
 from waypost._protocol.commands import (
     ActFor,
     Command,
@@ -663,13 +663,15 @@ async def test_rules_need_an_admin_and_token_files_an_operator(node: Server) -> 
     viewer = connection_string_for(node, await allow(node, "vic", viewer=True))
     admin = connection_string_for(node, await allow(node, "ann", admin=True))
     for server, request in (
-        (viewer, wire.AccessRequest("trust", rule=RULE)),
-        (viewer, wire.AccessRequest("distrust", "prod")),
-        (admin, wire.AccessRequest("trust", rule=replace(RULE, token_file="/secret"))),
+        (viewer, admin_wire.AccessRequest("trust", rule=RULE)),
+        (viewer, admin_wire.AccessRequest("distrust", "prod")),
+        (admin, admin_wire.AccessRequest("trust", rule=replace(RULE, token_file="/secret"))),
     ):
         with pytest.raises(Denied):
             await request_access(server, request)
-    assert (await request_access(admin, wire.AccessRequest("trust", rule=RULE))).rules == [RULE]
+    assert (await request_access(admin, admin_wire.AccessRequest("trust", rule=RULE))).rules == [
+        RULE
+    ]
 
 
 def test_jwt_needs_a_fingerprint() -> None:

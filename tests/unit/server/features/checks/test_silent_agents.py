@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
+from waypost._protocol.agent_wire import AgentReport, AgentResults
 from waypost._protocol.commands import OpenLockSession, PutCheck, ReportCheck
 from waypost._protocol.health_checks import ALIVE, Check, by_agent
 from waypost._protocol.offers import serving
-from waypost._protocol.wire import AgentReport, AgentResults
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.lock_sessions import bound_check
 from waypost._server.cluster.startup import NodeConfig, open_node
