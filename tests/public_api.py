@@ -112,7 +112,12 @@ def _own_fields(cls: type) -> type:
 
 def annotations() -> Iterator[tuple[str, object]]:
     """Yield each annotation of the public functions, methods, properties and fields."""
-    type_checking_imports = {"httpx2": httpx2, "RegistryContext": waypost.testing.RegistryContext}
+    type_checking_imports = {
+        "httpx2": httpx2,
+        "BlockingRegistry": waypost.BlockingRegistry,
+        "Registry": waypost.Registry,
+        "RegistryContext": waypost.testing.RegistryContext,
+    }
     for name, value in exports():
         annotated = [value] if inspect.isfunction(value) else []
         if _is_ours(value):

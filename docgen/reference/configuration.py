@@ -8,11 +8,16 @@ from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
 from waypost._cli.rollout import CHECK_VARIABLE, NOTIFY_VARIABLE
 from waypost._cli.serve.config import FILE
-from waypost._client.connect import ADDRESS_VARIABLE, OVERRIDE_VARIABLE, TRAFFIC_VARIABLE
-from waypost._client.core import VERSION_VARIABLE, ZONE_VARIABLE
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE
-from waypost._client.options import REGISTER_VARIABLE
+from waypost._client.options import (
+    ADDRESS_VARIABLE,
+    OVERRIDE_VARIABLE,
+    REGISTER_VARIABLE,
+    TRAFFIC_VARIABLE,
+    VERSION_VARIABLE,
+    ZONE_VARIABLE,
+)
 from waypost._protocol.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
 from waypost.integrations._inbound.server_registration import HOST_VARIABLE
 

@@ -11,7 +11,7 @@ from docgen import reference
 from docgen.reference import cli, configuration
 from tests import public_api
 from tests.support.paths import ROOT
-from waypost._client.connect import connect_options
+from waypost._client.options import connect_options
 from waypost._protocol.identities import token_of
 from waypost._server.registry.metrics import DEFINITIONS
 

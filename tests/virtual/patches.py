@@ -28,7 +28,7 @@ from tests.virtual.clocks import running
 from tests.virtual.network import Socket, TcpSocket, UdpSocket
 from waypost._cli import options
 from waypost._cli.demo import ports
-from waypost._client import core, own_host, rng
+from waypost._client import consumer_core, core, own_host, rng
 from waypost._client.host_names import is_ip_address
 from waypost._client.thread import ClientLoop
 from waypost._consensus.storage import disk
@@ -86,7 +86,8 @@ def apply(undo: ExitStack, seed: int) -> None:
 
     replace(threading.Thread, "start", _start_thread)
     replace(ThreadPoolExecutor, "submit", _submit)
-    replace(core, "open_client", lambda process, open_it: open_it(_ClientLoop(process)))
+    for opener in (consumer_core, core):
+        replace(opener, "open_client", lambda process, open_it: open_it(_ClientLoop(process)))
     replace(asyncio, "run", lambda process, main: _ClientLoop(process).wait(main))
     replace(member_engine, "DiskThread", _Disk)
     replace(WatchedDisk, "watch", lambda *_: None)

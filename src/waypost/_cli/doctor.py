@@ -21,10 +21,10 @@ from waypost._cli import exits, output
 from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option, with_secret
 from waypost._cli.port_holder import bind_error, find_holder
 from waypost._cli.terminal import sentence
-from waypost._client.connect import ADDRESS_VARIABLE
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.extras import require_server
 from waypost._client.host_names import server_names, try_each
+from waypost._client.options import ADDRESS_VARIABLE
 from waypost._consensus.storage.files import open_file, sync_file, write_at
 from waypost._protocol import admin_wire, wire
 from waypost._protocol.addresses import Address, parse_addresses

@@ -11,8 +11,8 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import duration
 from waypost._cli.terminal import echo
-from waypost._client.core import VERSION_VARIABLE
 from waypost._client.lanes import name_in_lane
+from waypost._client.options import VERSION_VARIABLE
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, ReadyStatus

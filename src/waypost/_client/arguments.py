@@ -10,7 +10,6 @@ from numbers import Real
 from types import NoneType
 from typing import Any, Final, get_args
 
-from waypost._client.check import Check
 from waypost._protocol.wire import Consistency
 from waypost.errors import Invalid, none_of
 from waypost.model import HEALTHS, HealthFilter, Query
@@ -67,15 +66,7 @@ def validate_tags(tags: Iterable[str]) -> tuple[str, ...]:
     """Return the tags as a tuple, or raise ``Invalid`` if they are not a list of strings."""
     if tags == ():
         return ()
-    return _tuple_of("tags", tags, str, "a list of strings", "['v2']")
-
-
-def validate_checks(checks: Iterable[Check] | None) -> tuple[Check, ...] | None:
-    """Return the checks as a tuple, or raise ``Invalid`` if they are not a list of ``Check``."""
-    if checks is None:
-        return None
-    example = "[waypost.Check(http='/health')]"
-    return _tuple_of("checks", checks, Check, "a list of Check objects", example)
+    return tuple_of("tags", tags, str, "a list of strings", "['v2']")
 
 
 def validate_meta(meta: Mapping[str, str] | None) -> dict[str, str]:
@@ -102,7 +93,8 @@ def query_of(
     return Query(health, validate_tags(tags), zone, version, validate_meta(meta))
 
 
-def _tuple_of(name: str, values: Any, kind: type, expected: str, example: str) -> tuple[Any, ...]:
+def tuple_of(name: str, values: Any, kind: type, expected: str, example: str) -> tuple[Any, ...]:
+    """Return the values as a tuple, or raise ``Invalid`` if they are not a list of ``kind``."""
     if isinstance(values, str) or not hasattr(values, "__iter__"):
         raise _wrong_type(name, values, expected, example)
     items = tuple(values)

@@ -9,8 +9,6 @@ their ``with`` block in the child has no effect.
 """
 
 import os
-import threading
-from _thread import LockType
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import wraps
@@ -22,15 +20,14 @@ from waypost._client.check import Check
 from waypost._client.core import ClientCore, open_core
 from waypost._client.crashes import crash_of
 from waypost._client.desired_state import RegistrationState
-from waypost._client.forks import after_fork
+from waypost._client.fork_safe import ForkSafeClient
 from waypost._client.lanes import lane_or
 from waypost._client.live_views import ChangeQueue
 from waypost._client.options import ConnectOptions
-from waypost._client.os_threads import has_greenlets
 from waypost._client.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
 from waypost._client.service import LiveService, StartedCall
-from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
+from waypost._client.thread import OnClientLoop, client_loop_of
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent
@@ -65,8 +62,10 @@ def _waits_for(
 class _Living(Generic[_Wrapped]):
     """A wrapper that recreates a client-owned object, such as a watch, after a fork."""
 
-    def __init__(self, client: "ForkSafeClient", create: Callable[[ClientCore], _Wrapped]) -> None:
-        self._registry = client.registry
+    def __init__(
+        self, client: ForkSafeClient[Registry], create: Callable[[ClientCore], _Wrapped]
+    ) -> None:
+        self._registry = client.get
         self._create = create
         self._live: tuple[Registry, _Wrapped] | None = None
         self._wrapped()
@@ -304,7 +303,7 @@ class BlockingRegistry:
     """
 
     def __init__(self, options: ConnectOptions) -> None:
-        self._client = ForkSafeClient(options)
+        self._client = ForkSafeClient(lambda: Registry(open_core(options)))
 
     # Registering instances
 
@@ -523,7 +522,7 @@ class BlockingRegistry:
         self.close()
 
     def _wrapped(self) -> Registry:
-        return self._client.registry()
+        return self._client.get()
 
 
 def current_core(registry: Registry | BlockingRegistry) -> ClientCore:
@@ -531,51 +530,6 @@ def current_core(registry: Registry | BlockingRegistry) -> ClientCore:
     if isinstance(registry, BlockingRegistry):
         registry = registry._wrapped()  # pyright: ignore[reportPrivateUsage]
     return core_of(registry)
-
-
-class ForkSafeClient:
-    """A holder that lazily opens one asyncio client per process.
-
-    A forked child cannot use its parent's client, so the child gets a new client on first use.
-    """
-
-    def __init__(self, options: ConnectOptions) -> None:
-        self._options = options
-        self._locks: dict[bool, LockType] = {}
-        self._registry: Registry | None = None
-        self._is_closed = False
-        _open_registries.add(self)
-
-    @property
-    def _lock(self) -> LockType:
-        # Opening a client yields to other greenlets, so a lock from before gevent's patch would
-        # block all of them.
-        is_green = has_greenlets()
-        return self._locks.get(is_green) or self._locks.setdefault(is_green, threading.Lock())
-
-    def close(self) -> None:
-        """Close the client of this process, if one was opened."""
-        _open_registries.discard(self)
-        with self._lock:
-            registry, self._registry = self._registry, None
-            self._is_closed = True
-        if registry is not None:
-            with suppress(WaypostError):
-                client_loop_of(registry).wait(registry.close())
-
-    def registry(self) -> Registry:
-        """Return the asyncio client of this process, opening it on first use."""
-        with self._lock:
-            if self._is_closed:
-                raise Unavailable(CLOSED)
-            if self._registry is None:
-                self._registry = Registry(open_core(self._options))
-            return self._registry
-
-    def abandon_in_child(self) -> None:
-        """Discard the inherited client after a fork, so that the child opens a new client."""
-        self._locks = {}  # Another thread may have held the lock during the fork.
-        self._registry = None
 
 
 class BlockingRegistration:
@@ -644,14 +598,3 @@ class BlockingRegistration:
                 "cannot be changed after a fork. Register a separate instance in this process."
             )
         return self._registration
-
-
-_open_registries: set[ForkSafeClient] = set()
-
-
-def _abandon_all() -> None:
-    for registry in list(_open_registries):
-        registry.abandon_in_child()
-
-
-after_fork(_abandon_all)

@@ -4,11 +4,12 @@ A target can be relative to the instance, such as a path or a port. It is comple
 instance's host is known. This module performs no I/O.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
+from waypost._client.arguments import tuple_of
 from waypost._protocol import health_checks
 from waypost._protocol.destinations import destination_of, host_of
 from waypost._protocol.host_port import url_host
@@ -163,3 +164,11 @@ def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> 
         headers = headers | {"host": to.name if check.target.startswith(":") else to.authority}
     target = f"{'https' if uses_tls else 'http'}://{target}"
     return replace(check, target=target, headers=headers, tls_server_name=name)
+
+
+def validate_checks(checks: Iterable[Check] | None) -> tuple[Check, ...] | None:
+    """Return the checks as a tuple, or raise ``Invalid`` if they are not a list of ``Check``."""
+    if checks is None:
+        return None
+    example = "[waypost.Check(http='/health')]"
+    return tuple_of("checks", checks, Check, "a list of Check objects", example)

@@ -1,67 +1,37 @@
-"""The internals of one client: its connection, session, views and cache, and their lifecycle.
+"""The internals of a complete client, which adds a session and requests to ``consumer_core``.
 
-``Registry`` and ``BlockingRegistry`` are the public interfaces to a ``ClientCore``. The
-integrations and the command line also use it directly.
-
-The methods of ``ClientCore`` take the names of services as a program writes them, and add the
-default namespace. Pass a name that is already complete through ``namespace.verbatim``.
+``Registry`` and ``BlockingRegistry`` are the public interfaces to a ``ClientCore``. The server
+hooks and the command line also use it directly.
 """
 
 import asyncio
 import logging
-import os
-import time
-from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._balance import PolicyFunction, PolicyName
-from waypost._balance.policy_names import validate_policy
-from waypost._client.arguments import query_of
-from waypost._client.channel import Channel
 from waypost._client.connection import Connection
+from waypost._client.consumer_core import ConsumerCore
 from waypost._client.desired_state import error_of
-from waypost._client.lanes import own_lane
-from waypost._client.live_views import ChangeQueue, LiveViews
 from waypost._client.loop_watchdog import LoopWatchdog
-from waypost._client.namespace import DefaultNamespace
 from waypost._client.options import ConnectOptions
-from waypost._client.pauses import PauseDetector
 from waypost._client.registration import Registration, drain_to_stop
 from waypost._client.request_sender import RequestSender
-from waypost._client.rng import random
-from waypost._client.service import LiveService
-from waypost._client.service_cache import ServiceCache
 from waypost._client.session import ClientSession
-from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_client
-from waypost._client.traffic import TrafficReporter
+from waypost._client.thread import ClientLoop, on_client_loop, open_client
 from waypost._client.write_sender import WriteSender
 from waypost._protocol import agent_wire, wire
 from waypost._protocol.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._protocol.commands import Refused, ServiceCommand
 from waypost._protocol.readiness import ReadyRequest, ReadyStatus, decode_ready_status
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus, decode_rollout_status
-from waypost._protocol.static_instances import parse_static
 from waypost.errors import TimedOut, Unavailable, WaypostError
-from waypost.model import (
-    Query,
-    ServiceName,
-    lane_name,
-    validate_service,
-)
 
 log = logging.getLogger("waypost.client")
 
-VERSION_VARIABLE: Final = "WAYPOST_VERSION"
-ZONE_VARIABLE: Final = "WAYPOST_ZONE"
-SWEEP_S: Final = 10.0
-"""How often a client looks for unused services. This is the precision of the idle limits."""
 
-
-class ClientCore:
-    """Creates a client's components, forwards connection events to them, and closes them."""
+class ClientCore(ConsumerCore):
+    """A client that also registers instances, and sends writes and other requests."""
 
     def __init__(
         self,
@@ -75,28 +45,9 @@ class ClientCore:
         ``program`` is the application's event loop. The client reports its instances as critical
         while that loop is blocked, and closes itself when that loop is closed.
         """
-        self._client_loop = client_loop or ClientLoop(asyncio.get_running_loop())
-        self.site_names: tuple[str, ...] | None = None
-        """The name of the local site, followed by the names of the linked remote sites.
-
-        The value is None until the client has tried to fetch the names from the registry.
-        """
-        self.timeout_s = options.timeout_s
-        self._services: dict[tuple[object, ...], LiveService] = {}
-        name = ",".join(sorted(map(str, options.addresses)))
-        self.cache = ServiceCache(options.cache_dir, name)
-        self.namespace = DefaultNamespace(
-            options.namespace, options.namespace_source, options.registry, self.cache.names
-        )
-        if options.static is not None:
-            self.namespace.is_final = True
-        self._static, self._overrides = options.static or (), options.overrides
-        self._load_static()
-        self.channel = Channel(options)
+        super().__init__(options, client_loop=client_loop)
         self.requests = RequestSender(self.channel, options.timeout_s)
         self.writes = WriteSender(self.channel)
-        self.views = LiveViews(self.channel, self.cache, self.namespace)
-        self.pauses = PauseDetector(self.channel, self.views, options.timeout_s)
         self.session = ClientSession(
             self.channel,
             self.writes,
@@ -106,150 +57,11 @@ class ClientCore:
             timeout_s=options.timeout_s,
             registers=options.registers,
         )
-        self.traffic: TrafficReporter | None = None
-        if options.reports_traffic:
-            self.traffic = TrafficReporter(self.channel, self._client_loop, self.namespace)
-            self.pauses.on_pause = self.traffic.start_over
-        self._closing: asyncio.Task[None] | None = None
         self._watchdog: LoopWatchdog | None = None
         if program is not None:
             self._watchdog = LoopWatchdog(
                 program, on_change=self.session.pause_process, on_closed=self._close_soon
             )
-        self.on_sweep: set[Callable[[], None]] = set()
-        """Callbacks that run on the client loop after each search for unused services."""
-        self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
-        self.channel.open(self)
-
-    def _load_static(self) -> None:
-        """Give the cache the static instances, under their full names as far as they are known."""
-        overrides = parse_static(self._overrides, self.namespace.qualify)
-        names = {instance.service for instance in overrides}
-        self.cache.preload([*overrides, *(i for i in self._static if i.service not in names)])
-
-    @property
-    def is_closing(self) -> bool:
-        """Whether ``close`` has been called."""
-        return self._closing is not None
-
-    @on_client_loop
-    async def full_name(self, name: str) -> ServiceName:
-        """Return the full name of a service, after waiting for the registry if that is necessary.
-
-        Raises:
-            Invalid: The name is malformed.
-            Unavailable: The name depends on the registry, which has never been reached.
-        """
-        validate_service(name)
-        if not self.namespace.is_certain(name):
-            try:
-                async with asyncio.timeout(self.timeout_s):
-                    await self.channel.connected()
-            except TimeoutError:
-                raise self.channel.unavailable() from None
-        return self.namespace.full_name(name)
-
-    def service(
-        self,
-        name: ServiceName,
-        policy: PolicyName | PolicyFunction,
-        *,
-        tags: Sequence[str] = (),
-        zone: str = "",
-        version: str = "",
-        meta: Mapping[str, str] | None = None,
-        near: str | None = None,
-        panic: bool = False,
-    ) -> LiveService:
-        """Return the ``LiveService`` for these arguments, creating and caching it on first use."""
-        validate_policy(policy)
-        validate_service(name)
-        query = query_of("any", tags, zone, version, meta)
-        near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
-        return self._service(name, policy, query, near, panic, is_marked=False)
-
-    def _service(
-        self,
-        name: ServiceName,
-        policy: PolicyName | PolicyFunction,
-        query: Query,
-        near: str,
-        panic: bool,
-        *,
-        is_marked: bool,
-    ) -> LiveService:
-        filters = query.tags, query.zone, query.version, tuple(sorted(query.meta.items()))
-        key = name.lower(), policy, filters, near, panic, is_marked
-        service = self._services.get(key)
-        if service is not None:
-            service.idle_s = 0.0
-            return service
-
-        lane = own_lane()
-
-        def open_marked(lane: str) -> LiveService:
-            return self._service(lane_name(name, lane), policy, query, near, panic, is_marked=True)
-
-        def begin() -> LiveService:
-            if key in self._services:  # Another thread was faster.
-                return self._services[key]
-            made = self._services[key] = LiveService(
-                self.views.follow(name),
-                query,
-                policy,
-                client_loop=self._client_loop,
-                random=random,
-                clock_ns=time.monotonic_ns,
-                timeout_s=self.timeout_s,
-                pauses=self.pauses,
-                near=near,
-                panic=panic,
-                traffic=self.traffic,
-                own_lane=lane,
-                is_marked=is_marked,
-                open_marked=open_marked,
-            )
-            return made
-
-        return self._client_loop.call(begin)
-
-    def sweep(self) -> None:
-        """Release the services and watches that are no longer used, and schedule the next sweep."""
-        self._sweep_timer.cancel()
-        self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
-        for key, service in list(self._services.items()):
-            if service.live_view.is_replaceable and service.unsubscribe_if_idle(SWEEP_S):
-                del self._services[key]
-        self.views.forget_unused()
-        for callback in list(self.on_sweep):
-            callback()
-
-    def watch(self, name: ServiceName | None) -> ChangeQueue:
-        """Start queueing the changes of a service, or of all services if ``name`` is None."""
-        if name is not None:
-            validate_service(name)
-        return self._client_loop.call(
-            lambda: ChangeQueue(self.views.follow(name or ""), self._client_loop, self.timeout_s)
-        )
-
-    def is_only_cached(self, name: ServiceName) -> bool:
-        """Return True if the client has never reached the registry, but has cached a service."""
-        if self.channel.has_connected:
-            return False
-        recalled = self.cache.recall(self.namespace.full_name(name))
-        return recalled is not None and bool(recalled[0].records)
-
-    @on_client_loop
-    async def learn_site_names(self, wait_s: float) -> None:
-        """Wait up to ``wait_s`` seconds for the registry to send its site names in the handshake.
-
-        If the registry is unreachable, assume that there are no linked sites.
-        """
-        try:
-            async with asyncio.timeout(wait_s):
-                await self.channel.connected(patient=False)
-        except (TimeoutError, Unavailable):
-            self.site_names = self.site_names or ()
 
     @on_client_loop
     async def write(self, command: ServiceCommand) -> None:
@@ -317,7 +129,7 @@ class ClientCore:
         If ``drain`` is set, first drain the instances for up to that many seconds.
         """
         with suppress(Unavailable):  # Ignore the error if the client is already closed.
-            await self._closed(drain)
+            await self._closed(lambda: self._leave(drain))
 
     @on_client_loop
     async def disconnect(self) -> None:
@@ -332,16 +144,7 @@ class ClientCore:
         self.disconnected()
         await self.close()
 
-    @on_client_loop
-    async def _closed(self, drain: float | None) -> None:
-        if self._closing is None:
-            self._closing = asyncio.create_task(self._close(drain))
-        # Finish closing even if the calling task is canceled.
-        await asyncio.shield(self._closing)
-
-    async def _close(self, drain: float | None) -> None:
-        self._sweep_timer.cancel()
-        self.pauses.close()
+    async def _leave(self, drain: float | None = None) -> None:
         if self._watchdog is not None:
             self._watchdog.stop()
         try:
@@ -349,50 +152,31 @@ class ClientCore:
                 wanted = self.session.desired_state
                 held = [Registration(self.session, desired) for desired in wanted]
                 await asyncio.gather(*(_drained(registration, drain) for registration in held))
-            if self.traffic is not None:
-                self.traffic.close()
+            await super()._leave()
             self.requests.close()
             await self.session.close()
         finally:
             self.requests.close()
             self.writes.close()
-            self.views.close()
-            for service in self._services.values():
-                service.is_closed = True
-            await self.channel.close()
-            await self.cache.close()
-            has_closed(self)
 
     def _close_soon(self) -> None:
         """Start closing the client, because the application's event loop has been closed."""
-        self._closing = self._closing or asyncio.create_task(self._close(None))
+        self._closing = self._closing or asyncio.create_task(self._close(self._leave))
 
-    # ChannelListener callbacks
-
-    def connected(self, connection: Connection) -> None:
-        """Restore the session, registrations and watches on a new connection."""
-        self.site_names = connection.welcome.sites
-        self._learn_namespace(connection)
-        connection.on_data = self.pauses.note_running
+    def _restore(self, connection: Connection) -> None:
         self.writes.connected(connection)
         self.session.connected(connection)
-        self.views.connected(connection)
+        super()._restore(connection)
 
-    def _learn_namespace(self, connection: Connection) -> None:
-        was_final, assumed = self.namespace.is_final, self.namespace.name
-        self.namespace.connected(connection.registry, connection.welcome)
-        if not was_final:
-            self.session.desired_state.qualify_again(self.namespace.qualify)
-            self._load_static()
-            self.views.qualify_again()
-            if self.traffic is not None and assumed != self.namespace.name:
-                self.traffic.discard()
+    def _qualify_again(self) -> None:
+        self.session.desired_state.qualify_again(self.namespace.qualify)
+        super()._qualify_again()
 
     def disconnected(self) -> None:
         """Notify the components that the connection was lost."""
         self.writes.disconnected()
         self.session.disconnected()
-        self.views.disconnected()
+        super().disconnected()
 
 
 def open_core(

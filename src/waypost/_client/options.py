@@ -1,15 +1,30 @@
-"""The settings that ``waypost.connect`` passes to the components of a client."""
+"""The settings of a client, from the arguments of ``waypost.connect`` and the environment."""
 
+import logging
+import os
+from contextlib import suppress
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from waypost._client.namespace import NamespaceSource
-from waypost._protocol.addresses import Address
-from waypost._protocol.connection_string import ConnectionString
-from waypost.model import Instance
+from waypost._client.namespace import NamespaceSource, chosen_namespace
+from waypost._client.service_cache import directory_default
+from waypost._protocol.addresses import ADDRESS_DEFAULT, Address
+from waypost._protocol.connection_string import ConnectionString, parse_connection_string
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.static_instances import is_static, parse_static
+from waypost.errors import Invalid
+from waypost.model import Instance, qualified
 
+log = logging.getLogger("waypost.client")
+
+ADDRESS_VARIABLE: Final = "WAYPOST"
+TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
+OVERRIDE_VARIABLE: Final = "WAYPOST_OVERRIDE"
+VERSION_VARIABLE: Final = "WAYPOST_VERSION"
+ZONE_VARIABLE: Final = "WAYPOST_ZONE"
 REGISTER_VARIABLE: Final = "WAYPOST_REGISTER"
 NOT_REGISTERED: Final = f"is not registered, because ${REGISTER_VARIABLE} is off."
 TIMEOUT_S: Final = 5.0
@@ -49,3 +64,89 @@ class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def needs_registration(self) -> bool:
         """Whether a server hook registers its instance."""
         return self.registers and self.static is None
+
+
+def connect_options(
+    address: str | None = None,
+    timeout: float = TIMEOUT_S,
+    connect_timeout: float = CONNECT_TIMEOUT_S,
+    cache_dir: str | os.PathLike[str] | None = "auto",
+    report_traffic: bool | None = None,
+    namespace: str | None = None,
+) -> ConnectOptions:
+    """Validate the arguments of ``connect``, and fill in the defaults from the environment."""
+    if timeout <= 0 or connect_timeout <= 0:
+        raise Invalid(
+            f"Both timeouts must be greater than 0, but timeout is {timeout:g} s and "
+            f"connect_timeout is {connect_timeout:g} s.",
+            field="timeout",
+        )
+    address = address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
+    namespace, source = chosen_namespace(namespace)
+    qualify = partial(qualified, namespace=namespace or "")
+    if overrides := os.environ.get(OVERRIDE_VARIABLE, "").strip():
+        _check_overrides(overrides)
+    registers = is_on(REGISTER_VARIABLE)
+    if is_static(address):
+        return ConnectOptions(
+            addresses=(),
+            static=parse_static(address, qualify),
+            overrides=overrides,
+            registers=registers,
+            reports_traffic=False,
+            namespace=namespace,
+            namespace_source=source,
+        )
+    registry = parse_connection_string(address)
+    if namespace is None and registry.namespace:
+        namespace, source = registry.namespace, "connection string"
+    _import_early(has_tls=bool(registry.fingerprint))
+    if cache_dir == "auto":
+        directory = directory_default()
+    else:
+        directory = Path(cache_dir).expanduser() if cache_dir else None
+    if report_traffic is None:
+        report_traffic = is_on(TRAFFIC_VARIABLE)
+    return ConnectOptions(
+        addresses=registry.addresses,
+        registry=registry,
+        timeout_s=timeout,
+        connect_timeout_s=connect_timeout,
+        cache_dir=directory,
+        overrides=overrides,
+        registers=registers,
+        reports_traffic=report_traffic,
+        namespace=namespace,
+        namespace_source=source,
+    )
+
+
+def is_on(variable: str) -> bool:
+    """Return True unless an environment variable switches its feature off."""
+    return os.environ.get(variable, "").strip().lower() not in ("0", "false", "no", "off")
+
+
+@lru_cache(maxsize=1)  # A process with several clients logs the list once.
+def _check_overrides(text: str) -> None:
+    """Raise ``Invalid`` for a malformed list, or else warn, because the list is easy to forget."""
+    try:
+        instances = parse_static(text, partial(qualified, namespace=""))
+    except Invalid as error:
+        raise Invalid(f"${OVERRIDE_VARIABLE} is invalid. {error}", field="address") from None
+    pairs = (f"{each.service}={join_host_port(each.host, each.port)}" for each in instances)
+    log.warning("$%s replaces the registry's instances: %s.", OVERRIDE_VARIABLE, ", ".join(pairs))
+
+
+def _import_early(*, has_tls: bool) -> None:
+    """Import the modules that the client's threads would otherwise import while they connect.
+
+    A process that forks during such an import, as a gunicorn master does, leaves its child with a
+    half-initialized module. That child could never connect.
+    """
+    "".encode("idna")  # A lookup of a host name needs this codec.
+    if has_tls:
+        with suppress(ImportError):  # Connecting reports a broken installation.
+            # Cryptography imports its backend when it first verifies a signature.
+            import cryptography.hazmat.backends.openssl.backend  # noqa: F401  # pyright: ignore[reportUnusedImport]
+
+            import waypost._protocol.verify_node  # noqa: F401  # pyright: ignore[reportUnusedImport]

@@ -12,14 +12,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.arguments import (
-    validate_checks,
-    validate_choice,
-    validate_meta,
-    validate_tags,
-    validate_types,
-)
-from waypost._client.check import Check, checks_for
+from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
+from waypost._client.check import Check, checks_for, validate_checks
 from waypost._client.crashes import crash_of
 from waypost._client.desired_state import DesiredInstance, RegistrationState, renamed
 from waypost._client.own_host import random_id

@@ -29,11 +29,12 @@ from waypost._client.arguments import (
 )
 from waypost._client.check import Check
 from waypost._client.connection import Connection
-from waypost._client.core import VERSION_VARIABLE, ClientCore
+from waypost._client.core import ClientCore
 from waypost._client.crashes import crash_of
 from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.lanes import name_in_lane
 from waypost._client.live_views import Watch
+from waypost._client.options import VERSION_VARIABLE
 from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
 from waypost._client.rollouts import follow
 from waypost._client.service import LiveService, Service

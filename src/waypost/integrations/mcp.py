@@ -24,7 +24,7 @@ from typing import Any, Final, Unpack
 import httpx2
 
 from waypost._balance import Outcome, TrackedEndpoint
-from waypost._client.core import SWEEP_S
+from waypost._client.consumer_core import SWEEP_S
 from waypost._client.extras import missing_integration
 from waypost._client.service import LiveService, StartedCall
 from waypost._protocol.host_port import join_host_port

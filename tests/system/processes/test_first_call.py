@@ -1,6 +1,7 @@
 """Every worker process pays for its first call by name, so that call must load little code."""
 
 import sys
+from importlib.util import find_spec
 
 from benchmarks import startup
 from benchmarks.against import ROOT, Build
@@ -18,6 +19,24 @@ HEAVY = (
     "waypost._server",
     "waypost.integrations._inbound",
 )
+FOR_WRITERS = (
+    "waypost._client.blocking",
+    "waypost._client.core",
+    "waypost._client.desired_state",
+    "waypost._client.registry",
+    "waypost._client.request_sender",
+    "waypost._client.session",
+    "waypost._protocol.admin_wire",
+    "waypost._protocol.agent_wire",
+    "waypost._protocol.attempts",
+    "waypost._protocol.commands",
+    "waypost._protocol.configuration",
+    "waypost._protocol.identities",
+    "waypost._protocol.provider_wire",
+    "waypost._protocol.rollouts",
+    "waypost._protocol.trust_rules",
+)
+"""Modules that only providers and operators need."""
 PROGRAM = """
 import os, ssl, sys
 url = os.environ["PROVIDER"]
@@ -31,6 +50,7 @@ print(*set(sys.modules) - before)
 
 
 def test_first_secured_call_imports_no_heavy_module() -> None:
+    assert all(map(find_spec, FOR_WRITERS)), "A module was renamed. Update the list."
     build = Build("this build", ROOT, sys.executable)
     with startup.deployment(build) as environment:
         for name, (prepare, call) in startup.CLIENTS.items():
@@ -39,6 +59,8 @@ def test_first_secured_call_imports_no_heavy_module() -> None:
 
             assert "waypost._protocol.verify_node" in imported
             assert not set(HEAVY).intersection(imported), name
+            if name != "ServiceConsumer":  # The simple API opens a complete client.
+                assert not set(FOR_WRITERS).intersection(imported), name
 
 
 IMPORTS_OF_THREADS = """

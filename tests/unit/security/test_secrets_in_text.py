@@ -12,8 +12,8 @@ from tests.support.paths import ROOT
 from waypost._cli.main import run
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import warn
-from waypost._client.connect import connect_options
 from waypost._client.login import _read_jwt
+from waypost._client.options import connect_options
 from waypost._protocol.connection_string import without_token
 from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.identities import token_of

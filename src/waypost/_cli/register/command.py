@@ -41,11 +41,9 @@ from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client import signals
 from waypost._client.check import complete_checks
-from waypost._client.connect import is_on
-from waypost._client.core import VERSION_VARIABLE
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
-from waypost._client.options import NOT_REGISTERED, REGISTER_VARIABLE
+from waypost._client.options import NOT_REGISTERED, REGISTER_VARIABLE, VERSION_VARIABLE, is_on
 from waypost._client.registration import drain_to_stop, note_crash
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError

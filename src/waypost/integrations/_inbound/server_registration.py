@@ -18,20 +18,20 @@ from time import monotonic, sleep
 from typing import Any, Final
 
 from waypost._client import consumer_name
-from waypost._client.arguments import (
-    validate_checks,
-    validate_choice,
-    validate_meta,
-    validate_tags,
-    validate_types,
-)
-from waypost._client.connect import connect_options
-from waypost._client.core import VERSION_VARIABLE, ZONE_VARIABLE, open_core
+from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
+from waypost._client.check import validate_checks
+from waypost._client.core import open_core
 from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.lanes import name_in_lane
 from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.namespace import DefaultNamespace, verbatim
-from waypost._client.options import NOT_REGISTERED, ConnectOptions
+from waypost._client.options import (
+    NOT_REGISTERED,
+    VERSION_VARIABLE,
+    ZONE_VARIABLE,
+    ConnectOptions,
+    connect_options,
+)
 from waypost._client.os_threads import Flag, OsFuture, refuse_eventlet, run_in_thread, start_thread
 from waypost._client.readiness import follow_readiness
 from waypost._client.registration import (

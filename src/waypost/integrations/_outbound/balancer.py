@@ -5,23 +5,27 @@ import re
 import weakref
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import translate
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from waypost._balance import DEFAULT_POLICY, PolicyFunction, PolicyName
 from waypost._balance.policy_names import validate_keyed, validate_policy
-from waypost._client.blocking import BlockingRegistry, current_core
-from waypost._client.connect import ADDRESS_VARIABLE, connect
-from waypost._client.core import ClientCore
+from waypost._client.consumer_core import ConsumerCore, open_consumer
+from waypost._client.fork_safe import ForkSafeClient
 from waypost._client.forks import after_fork
 from waypost._client.namespace import NAMESPACE_VARIABLE
+from waypost._client.options import ADDRESS_VARIABLE, connect_options
 from waypost._client.os_threads import OsLock
-from waypost._client.registry import Registry
 from waypost._client.service import LiveService
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS
 from waypost.errors import Invalid
 from waypost.integrations._outbound.call_request import KeyFunction
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import ServiceNames
+
+if TYPE_CHECKING:
+    from waypost._client.blocking import BlockingRegistry
+    from waypost._client.registry import Registry
 
 
 class Balancer:
@@ -33,7 +37,7 @@ class Balancer:
 
     def __init__(
         self,
-        registry: str | Registry | BlockingRegistry | None = None,
+        registry: "str | Registry | BlockingRegistry | None" = None,
         *,
         policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
         key: str | KeyFunction | None = None,
@@ -153,7 +157,7 @@ class CallRouter(ServiceNames):
 
     def __init__(
         self,
-        registry: str | Registry | BlockingRegistry | None,
+        registry: "str | Registry | BlockingRegistry | None",
         *,
         key: str | KeyFunction | None,
         max_attempts: int,
@@ -164,7 +168,7 @@ class CallRouter(ServiceNames):
         services: Collection[str] | None,
         view: dict[str, Any],
     ) -> None:
-        """Store the settings. ``view`` holds the keyword arguments for ``ClientCore.service``."""
+        """Store the settings. ``view`` holds the keyword arguments for ``ConsumerCore.service``."""
         super().__init__(services)
         self.key = key
         self.max_attempts, self.hedge_s = max_attempts, hedge_s
@@ -203,10 +207,13 @@ class CallRouter(ServiceNames):
     def route_of(self, service: LiveService) -> Route:
         return _shared.route(service)
 
-    def _client(self) -> ClientCore:
+    def _client(self) -> ConsumerCore:
         registry = self._registry
         if registry is None or isinstance(registry, str):
-            registry = _shared.client(registry or os.environ.get(ADDRESS_VARIABLE, ""))
+            return _shared.client(registry or os.environ.get(ADDRESS_VARIABLE, "")).get()
+        # Only a program that has opened its own client loads the modules for providers.
+        from waypost._client.blocking import current_core
+
         return current_core(registry)
 
 
@@ -222,7 +229,7 @@ class _SharedClients:
 
     def forget(self) -> None:
         self._lock = OsLock()
-        self._clients: dict[tuple[str, str], BlockingRegistry] = {}
+        self._clients: dict[tuple[str, str], ForkSafeClient[ConsumerCore]] = {}
         self._routes: dict[LiveService, Route] = {}
         for router in list(self._routers):
             router.routes.clear()
@@ -240,11 +247,12 @@ class _SharedClients:
                     if route.service.is_released:
                         router.routes.pop(host, None)
 
-    def client(self, address: str) -> BlockingRegistry:
+    def client(self, address: str) -> ForkSafeClient[ConsumerCore]:
         key = address, os.environ.get(NAMESPACE_VARIABLE, "")
         with self._lock:
             if key not in self._clients:
-                self._clients[key] = connect(address).blocking()
+                options = connect_options(address)
+                self._clients[key] = ForkSafeClient(partial(open_consumer, options))
             return self._clients[key]
 
     def route(self, service: LiveService) -> Route:

@@ -17,7 +17,7 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from waypost._client.core import ClientCore
+from waypost._client.consumer_core import ConsumerCore
 from waypost._client.lanes import Mark, own_lane
 from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
@@ -80,7 +80,7 @@ class ServiceNames(ABC):
     def route_of(self, service: LiveService) -> Route: ...
 
     @abstractmethod
-    def _client(self) -> ClientCore: ...
+    def _client(self) -> ConsumerCore: ...
 
     @cached_property
     def own_lane(self) -> str:
