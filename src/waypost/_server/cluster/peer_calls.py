@@ -33,7 +33,7 @@ The request body is the session id.
 SEEN: Final = "seen"
 """The RPC that waits until a service's watchers on a node have acknowledged a revision."""
 CLUSTER: Final = "cluster"
-"""The RPC that forwards a client's ``wire.ClusterRequest`` to the leader."""
+"""The RPC that forwards a client's ``ClusterRequest`` to the leader."""
 PREFLIGHT: Final = "preflight"
 """The RPC that tests whether a node can use etcd. The request body contains the etcd settings."""
 JOIN: Final = "join"
