@@ -78,6 +78,6 @@ def test_few_calls_are_rejected_by_shedding_servers(
     monkeypatch: pytest.MonkeyPatch, setting: str, percent: float
 ) -> None:
     monkeypatch.setattr(simulation, "WARM_UP_S", 3.0)
-    monkeypatch.setitem(SHEDDING, setting, SHEDDING[setting]._replace(measured_s=2))
+    monkeypatch.setitem(SHEDDING, setting, SHEDDING[setting]._replace(measured_s=5))
 
     assert rejected_percent(setting, "ours", 0) < percent

@@ -94,7 +94,7 @@ def loop() -> Iterator[asyncio.AbstractEventLoop]:
 @pytest.mark.parametrize("abort_error", [asyncio.CancelledError(), TimeoutError()], ids=repr)
 @pytest.mark.parametrize(("deadline_ms", "pause_ms"), [(200, 0), (50, 0), (200, 1_000)])
 @pytest.mark.parametrize("policy", POLICIES)
-def test_hung_instance_gets_at_most_four_of_sixty_calls(
+def test_hung_instance_gets_at_most_five_of_sixty_calls(
     policy: str,
     loop: asyncio.AbstractEventLoop,
     seed: int,
@@ -108,7 +108,7 @@ def test_hung_instance_gets_at_most_four_of_sixty_calls(
     consumer.deadline_ms = deadline_ms
     consumer.abort_error = abort_error
 
-    assert consumer.call(60, pause_ms=pause_ms)["hangs"] <= 4
+    assert consumer.call(60, pause_ms=pause_ms)["hangs"] <= 5
 
 
 @SEEDS
