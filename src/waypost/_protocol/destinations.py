@@ -2,8 +2,7 @@
 
 The port is the one that the caller asks for if the instance has it, and otherwise the main port.
 The name in ``Host`` and in TLS is the instance's host if that is a DNS name, and otherwise the
-service's name. A caller that requires TLS always keeps the name that it has called, because a
-registrant could otherwise choose a name for which it has a certificate.
+service's name.
 """
 
 import re
@@ -49,8 +48,9 @@ def destination_of(
     host, called = instance.host, called.removesuffix(".")
     name = host.lower().removesuffix(".")
     is_ip_address = ":" in host or host.replace(".", "").isdigit()
-    if needs_tls or is_ip_address or name == called:
-        return Destination(host, port, needs_tls or has_tls, called, called, False)
+    has_tls |= needs_tls
+    if is_ip_address or name == called:
+        return Destination(host, port, has_tls, called, called, False)
     authority = name if port == (443 if has_tls else 80) else f"{name}:{port}"
     return Destination(host, port, has_tls, name, authority, True)
 

@@ -45,20 +45,20 @@ async def test_named_instance_keeps_the_headers_of_the_caller(name: str) -> None
 
 
 @EVERY_CALLER
-async def test_registrant_cannot_choose_the_name_of_an_https_call(
-    name: str, tmp_path: Path
-) -> None:
+async def test_certificate_must_be_for_the_registered_name(name: str, tmp_path: Path) -> None:
     ca, pem = certified("localhost", tmp_path)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(pem)
     async with replicas(count=1, tls=tls) as servers, waypost.connect() as registry:
         port = servers.ports[0]
         await registry.register("orders", host="localhost", port=port, meta={"scheme": "https"})
+        await registry.register("billing", host="127.0.0.1", port=port)
         async with caller(name, waypost.Balancer(registry), ca=str(ca)) as call:
             assert (await call("GET", "http://orders/")).status == 200
+            assert (await call("GET", "https://orders/")).status == 200
             # The open connection was verified for another name, so it must not be reused.
             with pytest.raises(Exception, match="match"):
-                await call("GET", "https://orders/")
+                await call("GET", "https://billing/")
 
 
 @EVERY_CALLER

@@ -69,7 +69,7 @@ class TransportOptions(TypedDict, total=False):
 
     Attributes:
         verify: An SSL context, the path of a CA bundle, or False to skip certificate verification.
-            An https:// call verifies certificates against the service name.
+            A certificate must be for the instance's DNS name, or else for the service name.
         cert: The client certificate, optionally with its key file and password.
         trust_env: Whether to use environment variables, such as those for proxies.
         http1: Whether to allow HTTP/1.1.
