@@ -26,12 +26,12 @@ blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
 overload  a simulation of retries and hedges when a service stalls or loses an instance
-calls     the CPU overhead of calling a service by name, for each client library
+calls     the cost of calls by name to a consumer, compared with a fixed address and with Envoy
+          (has its own options; see ``python -m benchmarks calls --help``)
 traffic   the CPU time of traffic metrics, in a call by name and in a node with 1,000 consumers
 xds_reports
           the CPU time of a node for Envoy's access logs, and during a flood of reports
 provider  the CPU time of provider reports in a minimal Starlette request under Uvicorn
-startup   the CPU time and memory of a process's first call by name
 console   history queries and the web console on a large registry (requires Chromium)
 
 ``--against COMMIT`` compares this build with another commit. See ``benchmarks/against.py``.
@@ -72,13 +72,12 @@ NAMES = (
     "traffic",
     "xds_reports",
     "provider",
-    "startup",
     "console",
 )
 
 
 def main() -> int:
-    if sys.argv[1:2] in (["deployed"], ["fleet"]):
+    if sys.argv[1:2] in (["deployed"], ["fleet"], ["calls"]):
         return importlib.import_module(f"benchmarks.{sys.argv[1]}").main(sys.argv[2:])
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",

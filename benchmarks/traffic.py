@@ -1,7 +1,8 @@
 """Measure the CPU time of traffic metrics, in a client and in the nodes.
 
-The client part alternates calls by name with and without metrics, as ``calls`` does. In the node
-part, all consumers are connected to one node of a secured cluster, which relays their reports.
+The client part alternates calls by name with and without metrics, and calls to a fixed address.
+In the node part, all consumers are connected to one node of a secured cluster, which relays their
+reports.
 """
 
 import asyncio
@@ -12,10 +13,20 @@ import statistics
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
+from functools import partial
+from typing import Any
+
+import aiohttp
+import grpc
+import httpx
+import httpx2
+import requests
+import urllib3
 
 import waypost
-from benchmarks import calls, tls
+from benchmarks import tls
 from benchmarks.clusters import NAMES, OurCluster
 from benchmarks.idle import processor_ns
 from benchmarks.servers import ours
@@ -26,32 +37,107 @@ from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport, buc
 from waypost._server.transport.fd_limits import raise_files_max
 
 CALL_RATIO_MAX, CORE_SHARE_MAX = 1.03, 0.05
-PAIRS = 301
+PAIRS, CALLS = 301, 25
 CONSUMERS, IDENTITIES, SERVICES, INSTANCES = 1_000, 10, 50, 10
 CALLED, ATTEMPTS = 3, 20
 """The number of services that each consumer calls, and its attempts per instance and report."""
 SECONDS = 30.0
+BODY = b"x" * 1_024
+Pair = tuple[Callable[[], Any], Callable[[], Any]]
+
+
+class Responder(asyncio.Protocol):
+    def connection_made(self, transport: Any) -> None:
+        self._write = transport.write
+
+    def data_received(self, data: bytes) -> None:
+        self._write(
+            b"HTTP/1.1 200 OK\r\ndate: Thu, 01 Jan 2026 00:00:00 GMT\r\nserver: uvicorn\r\n"
+            b"content-length: 1024\r\ncontent-type: text/plain\r\n\r\n" + BODY
+        )
+
+
+def serve(address: str) -> None:
+    async def respond(*_: object) -> bytes:
+        return BODY
+
+    async def run() -> None:
+        methods = {"Get": grpc.unary_unary_rpc_method_handler(respond)}
+        server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("b", methods)])
+        ports = [server.add_insecure_port("127.0.0.1:0") for _ in range(3)]
+        await server.start()
+        async with waypost.connect(address, cache_dir=None) as registry:
+            for port in ports:
+                web = await asyncio.get_running_loop().create_server(Responder, "127.0.0.1", 0)
+                await registry.register("web", port=web.sockets[0].getsockname()[1])
+                await registry.register("rpc", port=port)
+            await asyncio.Future()
+
+    asyncio.run(run())
+
+
+async def pairs(registry: waypost.Registry, stack: AsyncExitStack) -> dict[str, Pair]:
+    balancer = waypost.Balancer(registry, idempotent=["/b/Get"])
+    web, rpc = (f"127.0.0.1:{registry.service(name).pick().port}" for name in ("web", "rpc"))
+    enter, found = stack.enter_async_context, dict[str, Pair]()
+
+    def add(name: str, plain: Any, by_name: Any) -> None:
+        found[name] = (
+            partial(plain, "GET", f"http://{web}/1"),
+            partial(by_name, "GET", "http://web/1"),
+        )
+
+    async def read(session: aiohttp.ClientSession, method: str, url: str) -> None:
+        async with session.request(method, url) as response:
+            await response.read()
+
+    for library, adapter in ((httpx, waypost.httpx), (httpx2, waypost.httpx2)):
+        add(
+            library.__name__,
+            library.Client().request,
+            library.Client(transport=adapter.Transport(balancer)).request,
+        )
+        by_name = library.AsyncClient(transport=adapter.AsyncTransport(balancer))
+        add(f"{library.__name__} async", library.AsyncClient().request, by_name.request)
+    session = requests.Session()
+    session.mount("http://", waypost.requests.Adapter(balancer))
+    add("requests", requests.Session().request, session.request)
+    add("urllib3", urllib3.PoolManager().request, waypost.urllib3.PoolManager(balancer).request)
+    balanced = await enter(aiohttp.ClientSession(middlewares=[waypost.aiohttp.balanced(balancer)]))
+    add("aiohttp", partial(read, await enter(aiohttp.ClientSession())), partial(read, balanced))
+    for api, ours_api in ((grpc, waypost.grpc), (grpc.aio, waypost.grpc.aio)):
+        channels = api.insecure_channel(rpc), ours_api.channel("rpc", balancer)
+        stack.callback(len, channels)  # Keep a reference, or the channels would close.
+        found[api.__name__] = tuple(partial(each.unary_unary("/b/Get"), b"") for each in channels)
+    return found
+
+
+async def microseconds(call: Callable[[], Any]) -> float:
+    began = time.process_time()
+    for _ in range(CALLS):
+        if hasattr(response := call(), "__await__"):
+            await response
+    return (time.process_time() - began) / CALLS * 1e6
 
 
 async def measure_calls(address: str) -> bool:
     ratios: list[float] = []
     async with AsyncExitStack() as stack:
-        by_name = []
+        clients = []
         for is_on in (False, True):
             connector = waypost.connect(address, cache_dir=None, report_traffic=is_on)
             registry = await stack.enter_async_context(connector)
             while min(len(registry.service(name).instances) for name in ("web", "rpc")) < 3:
                 await asyncio.sleep(0.1)
-            pairs = await calls.pairs(registry, stack)
-            by_name.append({name: call for name, (_, call) in pairs.items()})
-        for name in by_name[0]:
-            runs = [
-                [await calls.microseconds(each[name]) for each in by_name] for _ in range(PAIRS)
-            ]
-            ratios.append(statistics.median(on / off for off, on in runs))
-            off_us = statistics.median(off for off, _ in runs)
+            clients.append(await pairs(registry, stack))
+        for name, pair in clients[0].items():
+            calls = (*pair, clients[1][name][1])
+            runs = [[await microseconds(call) for call in calls] for _ in range(PAIRS)]
+            ratios.append(statistics.median(on / off for _, off, on in runs))
+            to_fixed = statistics.median(on / fixed for fixed, _, on in runs)
             print(
-                f"  {name:14}{off_us:6.0f} µs without metrics, {ratios[-1]:.3f} x with", flush=True
+                f"  {name:14}{ratios[-1]:.3f} x without metrics, {to_fixed:.2f} x a fixed address",
+                flush=True,
             )
     return max(ratios) <= CALL_RATIO_MAX
 
@@ -122,7 +208,7 @@ def main(*only: str) -> int:
     if "nodes" not in only:
         with ours() as node:
             spawn = multiprocessing.get_context("spawn")
-            (server := spawn.Process(target=calls.serve, args=(node.native,))).start()
+            (server := spawn.Process(target=serve, args=(node.native,))).start()
             try:
                 are_met.append(asyncio.run(measure_calls(node.native)))
             finally:

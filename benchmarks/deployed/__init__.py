@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from benchmarks import against, consul, idle, load, startup
+from benchmarks import against, consul, idle, load
 from benchmarks.against import Build
 from benchmarks.deployed import report, servers
 from benchmarks.deployed.report import ON_ETCD, OURS, UNSECURED, Figures, Key
@@ -24,7 +24,7 @@ from benchmarks.servers import etcd_version, ours
 BASELINE = "be2815c5"
 """The commit to which the targets refer."""
 HTTPS_ROWS = ("register", "consul", "renew", "resolve")
-ROWS = (*HTTPS_ROWS, "native", "idle", "startup")
+ROWS = (*HTTPS_ROWS, "native", "idle")
 SETUPS = ("1", "3", ON_ETCD)
 Step = Callable[[], Figures]
 
@@ -39,9 +39,6 @@ def main(arguments: Sequence[str] = ()) -> int:
         if ON_ETCD in options.nodes:
             for build in (here, other):
                 build.run("-m", "pip", "install", "--quiet", "grpcio")
-        if "startup" in options.rows:
-            startup.install_libraries(here)
-            startup.install_libraries(other)
         rounds = measure(here, other, etcds, options)
     run = report.Run(rounds, other.name, list(etcds))
     print(f"\n{report.table(run)}")
@@ -117,8 +114,6 @@ def _steps(
         steps.append(partial(_native, other, seconds))
         steps.append(partial(_native, here, seconds))
         steps.append(partial(_unsecured, here, seconds))
-    if "startup" in rows:
-        steps += [partial(_startup, build) for build in (other, here)]
     return steps
 
 
@@ -169,11 +164,6 @@ def _unsecured(build: Build, seconds: int) -> Figures:
     with ours(python=build.python) as node:
         loaded = load.registrations(node.native, load.Shape(servers.CONNECTIONS, 1, 1), seconds)
     return {Key("native", "1", UNSECURED): loaded.per_second}
-
-
-def _startup(build: Build) -> Figures:
-    costs = startup.first_calls(build, count=1)
-    return {Key(f"startup: {name}", "1", build.name): cost.cpu_ms for name, cost in costs.items()}
 
 
 def _idle(builds: Sequence[Build], count: int) -> list[Figures]:

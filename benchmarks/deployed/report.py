@@ -24,9 +24,8 @@ _TITLES = {
     "resolve": "Resolve over HTTPS",
     "native": "Register over the native protocol",
     "idle": "CPU of an idle client and its node, clients {}",
-    "startup": "CPU of the first call by name, {}",
 }
-_COST_UNITS = {"idle": " µs/s", "startup": " ms"}
+_COST_UNITS = {"idle": " µs/s"}
 """The units of the rows in which lower values are better. All other rows are rates."""
 _TIMES = "\N{MULTIPLICATION SIGN}"
 _NO_LOSS = 0.95

@@ -137,11 +137,11 @@ class Processes(contextlib.ExitStack):
         self.callback(process.kill)
         return process
 
-    def certificate(self) -> tuple[str, str]:
+    def certificate(self, alt_names: str = "IP:127.0.0.1") -> tuple[str, str]:
         """Create a self-signed certificate, and return its path and the path of its key."""
         certificate, key = str(self.directory / "certificate"), str(self.directory / "key")
         command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
-        names = "-subj /CN=bench -addext subjectAltName=IP:127.0.0.1"
+        names = f"-subj /CN=bench -addext subjectAltName={alt_names}"
         files = ("-keyout", key, "-out", certificate)
         subprocess.run([*command.split(), *names.split(), *files], check=True, capture_output=True)
         return certificate, key

@@ -14,7 +14,9 @@ def alternate(sides: Mapping[str, Callable[[], Figures]], count: int) -> dict[st
     for number in range(count):
         for side in list(sides)[:: -1 if number % 2 else 1]:
             results[side].append(figures := sides[side]())
-            shown = "; ".join(f"{title}: {_number(value)}" for title, value in figures.items())
+            shown = "; ".join(
+                f"{title}: {format_number(value)}" for title, value in figures.items()
+            )
             print(f"Round {number + 1} of {count}, {side}. {shown}", flush=True)
     return results
 
@@ -32,7 +34,7 @@ def print_table(results: dict[str, list[Figures]], targets: dict[str, tuple[str,
         cells, verdict = [title], ""
         for side, rounds in results.items():
             values = [figures[title] for figures in rounds if title in figures]
-            cells.append(_number(statistics.median(values)) if values else "")
+            cells.append(format_number(statistics.median(values)) if values else "")
             if side == OURS or not values or min(values) <= 0:
                 continue
             pairs = zip(results[OURS], values, strict=True)
@@ -48,5 +50,5 @@ def print_table(results: dict[str, list[Figures]], targets: dict[str, tuple[str,
     return is_met
 
 
-def _number(value: float) -> str:
+def format_number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"

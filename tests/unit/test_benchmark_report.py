@@ -16,7 +16,7 @@ def run_of(*speeds: tuple[float, float]) -> Run:
             for row in ("register", "renew", "resolve")
             for setup, side in (("3", OURS), (ON_ETCD, OURS), ("3", "etcd 3.4"), ("3", "old"))
         }
-        | {Key("startup: httpx", "1", OURS): ours, Key("startup: httpx", "1", "old"): theirs}
+        | {Key("idle: alone", "1", OURS): ours, Key("idle: alone", "1", "old"): theirs}
         for ours, theirs in speeds
     ]
     return Run(rounds, "old", ["etcd 3.4"])
@@ -31,7 +31,7 @@ def test_ratio_is_the_median_of_the_ratios_within_each_round() -> None:
 def test_rates_must_exceed_their_targets_and_costs_must_stay_below() -> None:
     missed = [(row.kind, row.setup) for row in report.rows(run_of((180, 100))) if not row.is_met]
 
-    assert missed == [("register", "3"), ("startup", "1")]
+    assert missed == [("register", "3"), ("idle", "1")]
 
 
 def test_writing_replaces_the_previous_figures_on_both_pages(tmp_path: Path) -> None:

@@ -3,8 +3,8 @@
 import sys
 from importlib.util import find_spec
 
-from benchmarks import startup
 from benchmarks.against import ROOT, Build
+from tests.system.processes import startup
 
 HEAVY = (
     "click",

@@ -1,0 +1,97 @@
+"""Envoy as a consumer's sidecar: it accepts plain HTTP, balances, retries and originates TLS.
+
+The setup favors Envoy. It has one worker, a static list of instances, no access log and no second
+proxy in front of the instances. All instances also accept each other's TLS session tickets.
+"""
+
+import contextlib
+import http.client
+import json
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from benchmarks.calls.deployment import HOSTS, Deployment, Listener
+from benchmarks.clusters import wait_for
+from benchmarks.deployed.servers import Processes
+from tests.support.clients.xds.programs import envoy_program
+from waypost._cli.demo.ports import free_ports
+
+
+class Sidecar(NamedTuple):
+    pid: int
+    port: int
+
+    def call(self, count: int) -> bool:
+        """Make calls that are not measured, and return whether Envoy accepted the connection."""
+        with (
+            contextlib.suppress(ConnectionRefusedError),
+            contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, 30)) as client,
+        ):
+            for _ in range(count):
+                client.request("GET", "/")
+                client.getresponse().read()
+            return True
+        return False
+
+
+@contextlib.contextmanager
+def sidecar(deployment: Deployment, listener: Listener, size: int) -> Iterator[Sidecar]:
+    (port,) = free_ports(1)
+    resources = {"listeners": [_listener(port)], "clusters": [_cluster(deployment, listener, size)]}
+    with Processes() as processes:
+        (processes.directory / "envoy.json").write_text(json.dumps({"static_resources": resources}))
+        options = "-c envoy.json --concurrency 1 --log-level warning --disable-hot-restart"
+        envoy = Sidecar(processes.start(str(envoy_program()), *options.split()).pid, port)
+        wait_for(lambda: envoy.call(1), "Envoy")
+        yield envoy
+
+
+def _listener(port: int) -> dict[str, Any]:
+    retries = {"retry_on": "connect-failure,reset,gateway-error", "num_retries": 2}
+    route = {"match": {"prefix": "/"}, "route": {"cluster": "service", "retry_policy": retries}}
+    manager = _typed(
+        "filters.network.http_connection_manager.v3.HttpConnectionManager",
+        stat_prefix="outbound",
+        route_config={"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
+        http_filters=[{"name": "router", "typed_config": _typed("filters.http.router.v3.Router")}],
+    )
+    chain = {"filters": [{"name": "http", "typed_config": manager}]}
+    return _address("127.0.0.1", port) | {"filter_chains": [chain]}
+
+
+def _cluster(deployment: Deployment, listener: Listener, size: int) -> dict[str, Any]:
+    endpoints = [{"endpoint": _address(host, deployment.ports[listener])} for host in HOSTS[:size]]
+    kind = "upstreams.http.v3.HttpProtocolOptions"
+    options = _typed(
+        kind,
+        # Close before the instance does, or a request could be lost.
+        common_http_protocol_options={"idle_timeout": f"{listener.idle_s - 1}s"},
+        explicit_http_config={"http_protocol_options": {}},
+    )
+    cluster = {
+        "name": "service",
+        "lb_policy": "LEAST_REQUEST",
+        "outlier_detection": {},
+        "load_assignment": {"cluster_name": "service", "endpoints": [{"lb_endpoints": endpoints}]},
+        "typed_extension_protocol_options": {f"envoy.extensions.{kind}": options},
+    }
+    if listener.scheme == "https":
+        context = _typed(
+            "transport_sockets.tls.v3.UpstreamTlsContext",
+            sni=listener.service(size),
+            auto_sni_san_validation=True,
+            common_tls_context={
+                "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
+                "validation_context": {"trusted_ca": {"filename": deployment.certificate}},
+            },
+        )
+        cluster["transport_socket"] = {"name": "tls", "typed_config": context}
+    return cluster
+
+
+def _typed(kind: str, **fields: object) -> dict[str, Any]:
+    return {"@type": f"type.googleapis.com/envoy.extensions.{kind}", **fields}
+
+
+def _address(host: str, port: int) -> dict[str, Any]:
+    return {"address": {"socket_address": {"address": host, "port_value": port}}}
