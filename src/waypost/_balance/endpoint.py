@@ -25,6 +25,7 @@ class TrackedEndpoint:
         failed_at_ns: The time of the first failure since the last response, or None.
         is_out: Whether two consecutive calls have failed.
         is_unmeasured: Whether the latest call ended without a latency sample.
+        is_withdrawn: Whether the instance is unusable, although its group may still list it.
         waited_ns: The total duration of abandoned calls since the last success or failure.
         sampled_at_ns: The end of the latest call, on the decay clock of ``Latency``, or None.
         cost: A positive latency score, which is only meaningful relative to other costs in the same
@@ -72,6 +73,7 @@ class TrackedEndpoint:
         "is_out",
         "is_slow",
         "is_unmeasured",
+        "is_withdrawn",
         "joined_ns",
         "key_share",
         "known_until_s",
@@ -106,7 +108,7 @@ class TrackedEndpoint:
         self.record = record
         self.in_flight = 0
         self.failed_at_ns: int | None = None
-        self.is_out = self.is_unmeasured = False
+        self.is_out = self.is_unmeasured = self.is_withdrawn = False
         self.waited_ns = 0
         self.sampled_at_ns: int | None = None
         self.cost = 1.0

@@ -44,6 +44,7 @@ class Group:
 
     def share_out(self, zone: str, now_ns: int) -> int:
         """Update the instances' shares and the policy, and return the time of the next update."""
+        self.endpoints = tuple([each for each in self.endpoints if not each.is_withdrawn])
         uses_weights = not isinstance(self.policy, Random | RoundRobin)
         due_ns = assign_shares(
             self.endpoints, self.expected, zone, now_ns, uses_weights=uses_weights
@@ -88,7 +89,7 @@ class Group:
             return None
         not_ejected = (each for each in self.endpoints if each.returns_ns <= now_ns)
         for some in (self._some(), self.preferred, not_ejected):
-            if untried := [each for each in some if each.id not in skipped]:
+            if untried := [e for e in some if e.id not in skipped and not e.is_withdrawn]:
                 return self.policy.choose(untried)
         return None
 

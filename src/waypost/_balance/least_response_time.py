@@ -54,6 +54,14 @@ class LeastResponseTime:
         self._working_set.replace(endpoints)
         self.weigh()
 
+    def withdraw(self, endpoint: TrackedEndpoint) -> bool:
+        """Stop picking an endpoint. Return False, and do nothing, if it is in use."""
+        if endpoint.in_flight or endpoint in self._tickets:
+            return False
+        endpoint.is_withdrawn = True
+        self._working_set.discard(endpoint)
+        return True
+
     def weigh(self) -> None:
         """Apply the current working set and load weights."""
         shares, self._overflow = self._working_set.select()
@@ -79,7 +87,7 @@ class LeastResponseTime:
         best = self.choose(self._tickets)
         if best.in_flight:
             for other in self._overflow.get(best, ()):
-                if other.in_flight < best.in_flight:
+                if other.in_flight < best.in_flight and not other.is_withdrawn:
                     best = self._better(best, other)
                     if not best.in_flight:
                         break

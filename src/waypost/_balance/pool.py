@@ -8,6 +8,7 @@ If the service has a routing rule, a pick first chooses the version (``routing``
 then chooses within that version's group of instances (``group``).
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import product
 from typing import NoReturn
@@ -22,7 +23,13 @@ from waypost._balance.latency import SLOW_FACTOR, Latency
 from waypost._balance.least_response_time import LeastResponseTime
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy import Rng
-from waypost._balance.policy_names import PolicyName, name_of, validate_keyed, validate_policy
+from waypost._balance.policy_names import (
+    DEFAULT_POLICY,
+    PolicyName,
+    name_of,
+    validate_keyed,
+    validate_policy,
+)
 from waypost._balance.refusal import why_none, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import NEVER, SLOW_START_NS
@@ -30,7 +37,7 @@ from waypost._protocol.host_port import join_host_port
 from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
 from waypost.errors import NoInstance
-from waypost.model import InstanceId, Record, ServiceName, is_pickable
+from waypost.model import InstanceId, Record, ServiceName, is_pickable, is_resolvable
 
 WEIGHTS_LAST_NS = 30_000_000_000
 """How long load weights stay valid without an update from the registry.
@@ -57,14 +64,21 @@ _SHARING_PAUSE_NS = 100_000
 
 An update takes about a microsecond per instance, so a flood of rejections costs little CPU time.
 """
+_POSTPONES_FROM = 100
+"""The smallest pool that postpones changes. Below it, a rebuild costs less than an event."""
+_PEERS_PER_CHANGE = 8
+"""How many similar instances a pool needs for each instance whose arrival or removal it postpones.
+
+A zone that loses an eighth of its instances still keeps all of its calls.
+"""
 
 
 class ServicePool:
     """A load balancer over the instances of one service. ``waypost.balance.Pool`` shows its use.
 
     ``pick`` may run concurrently with ``replace``, and sees either the old or the new instances. If
-    several threads share a pool, ``replace``, ``start``, ``finish`` and ``abandon`` need a common
-    lock.
+    several threads share a pool, ``replace``, ``postpone``, ``start``, ``finish`` and ``abandon``
+    need a common lock.
 
     Attributes:
         endpoints: The pickable endpoints, sorted by id. An instance keeps the same endpoint
@@ -92,7 +106,9 @@ class ServicePool:
         self._random = random
         self.service = service
         self._policy: PolicyName | PolicyFunction = policy
-        self._panics = panic
+        self._panics, self._zone = panic, zone
+        self._peers = Counter[tuple[str, str, bool]]()
+        """The healthy instances by ``_kind_of``, less those that postponed changes have taken."""
         self._clock = clock
         self._began_ns: int | None = None
         """The time at which the first call ended."""
@@ -133,6 +149,12 @@ class ServicePool:
         known = {record.instance.id: self._endpoint_of(record) for record in records}
         assert len(known) == len(records), "Instance ids must be unique within a pool."
         self._known = known
+        for endpoint in known.values():
+            if endpoint.is_withdrawn and is_resolvable(endpoint.record):
+                endpoint.is_withdrawn = False
+        self._peers.clear()
+        if len(records) >= _POSTPONES_FROM and self._policy == DEFAULT_POLICY and not self._panics:
+            self._peers.update(map(self._kind_of, filter(is_pickable, records)))
         expected = [each for each in known.values() if _should_serve(each.record)]
         before = set(self.endpoints)
         usable = serving(records, rule)
@@ -156,6 +178,44 @@ class ServicePool:
             self._why_none = why_none(self.service, records, excluded)
         self._routing.replace(self.endpoints, expected, rule, can_report=can_report)
         self._share_out(now_ns)
+
+    def postpone(self, record: Record, *, is_gone: bool) -> bool:
+        """Accept a change that barely affects the picks, so that one ``replace`` can apply many.
+
+        An instance that leaves is never picked again, and ``find`` is current. An instance that
+        arrives gets no calls until the next ``replace``, which also updates the attributes.
+
+        Args:
+            record: The instance's new record.
+            is_gone: Whether the instance was removed.
+
+        Returns:
+            False if the change needs a ``replace`` now.
+        """
+        old = self._known.get(record.instance.id)
+        if not self._peers or record.suspect or (old and old.record.suspect):
+            return False
+        arrives = not is_gone and is_pickable(record)
+        if old and is_pickable(old.record):
+            policy = self._routing.group_of(old).policy
+            assert isinstance(policy, LeastResponseTime)
+            if arrives or not (self._take_peers(old.record) and policy.withdraw(old)):
+                return False
+        elif arrives and not self._take_peers(record):
+            return False
+        if is_gone:
+            self._known.pop(record.instance.id, None)
+        else:
+            self._known[record.instance.id] = self._endpoint_of(record)
+        return True
+
+    def _kind_of(self, record: Record) -> tuple[str, str, bool]:
+        return record.site, record.instance.version, record.instance.zone == self._zone
+
+    def _take_peers(self, record: Record) -> bool:
+        kind = self._kind_of(record)
+        self._peers[kind] -= _PEERS_PER_CHANGE
+        return self._peers[kind] >= 0
 
     def weigh(self, weights: Mapping[InstanceId, float]) -> None:
         """Apply the load weights from the registry. They expire after 30 seconds.
@@ -349,7 +409,12 @@ class ServicePool:
         Returns:
             The state of every instance, and the instances that the policy compared.
         """
-        pickable, unit, routing = set(self.endpoints), self._latency.unit(), self._routing
+        pickable = {each for each in self.endpoints if not each.is_withdrawn}
+        unit, routing = self._latency.unit(), self._routing
+        # Another thread may change the dict. A postponed arrival is not a candidate yet.
+        known = [
+            e for e in list(self._known.values()) if e in pickable or not is_pickable(e.record)
+        ]
 
         def candidate(each: TrackedEndpoint) -> Candidate:
             why = routing.why_unused(each) if each in pickable else why_unfit(each.record)
@@ -369,7 +434,7 @@ class ServicePool:
             name_of(self._policy),
             None if chosen is None else candidate(chosen),
             tuple(map(candidate, dict.fromkeys(compared))),
-            tuple(map(candidate, self._known.values())),
+            tuple(map(candidate, known)),
             self._latency.usual_ns / 1e6,
             versions.split.shares.get(chosen.instance.version, 0) if versions and chosen else None,
         )

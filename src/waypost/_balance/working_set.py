@@ -12,6 +12,7 @@ Sources: Finagle's aperture, and gRPC's random subsetting (gRFC A68).
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from math import inf
 from typing import Final
 
@@ -76,6 +77,13 @@ class WorkingSet:
             if endpoint not in known:
                 order.insert(int(self._random() * (len(order) + 1)), endpoint)
         self._classify()
+
+    def discard(self, endpoint: TrackedEndpoint) -> None:
+        """Keep an instance from becoming a member."""
+        for endpoints in (self._order, *self._classes.values()):
+            with suppress(ValueError):
+                endpoints.remove(endpoint)
+        self._classes = {share: some for share, some in self._classes.items() if some}
 
     def _classify(self) -> None:
         self._classes = {}

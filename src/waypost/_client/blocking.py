@@ -118,7 +118,7 @@ class BlockingService(_Living[LiveService]):
     @property
     def records(self) -> tuple[Record, ...]:
         """The records of all matching instances, including drained and unhealthy instances."""
-        return self._ready().records
+        return self._ready().listed().records
 
     @property
     def instances(self) -> tuple[Instance, ...]:

@@ -78,6 +78,11 @@ REST_FROM_S: Final = 0.001
 
 Faster refreshes cost too little to be worth throttling.
 """
+POSTPONE_S: Final = 1.0
+"""How long a refresh waits if all pools have postponed the changes (``ServicePool.postpone``).
+
+A new instance gets its first calls this much later, which is one step of its slow start.
+"""
 HOLD_S: Final = 5.0
 """How long a view retains its instances after the registry has lost its data.
 
@@ -123,6 +128,10 @@ class LiveView:
         self.watches: weakref.WeakSet[ChangeQueue] = weakref.WeakSet()
         self.refreshes: list[Callable[[], None]] = []
         """Callbacks that run after the view changes, at most once per loop iteration."""
+        self.postponers: list[Callable[[Change], bool]] = []
+        """Callbacks that receive a change, and return True if their pool needs no refresh yet."""
+        self.is_postponed = False
+        """Whether a refresh is scheduled only for changes that all pools have postponed."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
         self.is_choice_wanted = False
         """Whether the web console has requested a report on the next load-balancing decision."""
@@ -390,12 +399,26 @@ class LiveView:
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return
-        if self.rule is not self._next_rule or self.lanes != self._next_lanes:
+        is_rerouted = self.rule is not self._next_rule or self.lanes != self._next_lanes
+        if is_rerouted:
             self.rule, self.lanes, self._saved_at = self._next_rule, self._next_lanes, 0.0
         self._missing = None
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
-        self._notify(reported, self._apply_rules())
+        if kind != wire.CHANGES or is_rerouted or not self._postpone(reported):
+            self._notify(reported, self._apply_rules())
+
+    def _postpone(self, changes: list[Change]) -> bool:
+        """Schedule a late refresh and return True, unless a subscriber needs the changes now."""
+        is_due = self._due is not None and not self.is_postponed
+        if is_due or self.watches or self.suspects.lost or not (changes and self.postponers):
+            return False
+        if not all(postpone(change) for postpone in self.postponers for change in changes):
+            return False
+        self._due = self._due or asyncio.get_running_loop().call_later(POSTPONE_S, self._settle)
+        self.is_postponed, self._saved_at, self._roles = True, 0.0, None
+        self._notify_followers([])
+        return True
 
     def _apply_rules(self) -> list[ServiceName]:
         """Apply the ``RULES`` frames before an event, and return the services with a new rule."""
@@ -495,6 +518,9 @@ class LiveView:
         if changes:
             self._saved_at = 0.0
             self.suspects.forget_lost(changes)
+        if self._due is not None and self.is_postponed:
+            self._due.cancel()
+            self._due, self.is_postponed = None, False
         if self._due is None:
             # Schedule the refresh before waking the watchers, so that application code never
             # receives a change that its ``Service`` objects do not reflect yet.
@@ -538,6 +564,7 @@ class LiveView:
         began = loop.time()
         for refresh in self.refreshes:
             refresh()
+        self.is_postponed = False
         self.test_suspects()
         took_s = loop.time() - began
         self._rests_until = began + REST * took_s if took_s > REST_FROM_S else began
@@ -555,7 +582,8 @@ class LiveView:
     def _confirm(self) -> None:
         """Send the requested confirmation, unless a subscriber may still use an older state."""
         connection = self._views.connection
-        if self._to_confirm and self._due is None and self.watch_id and connection is not None:
+        is_applied = self._due is None or self.is_postponed
+        if self._to_confirm and is_applied and self.watch_id and connection is not None:
             connection.send_frame(wire.SEEN, self.watch_id, wire.encode(self._to_confirm))
             self._to_confirm = 0
 

@@ -38,12 +38,12 @@ from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
 from waypost._protocol.offers import serving
-from waypost._protocol.queries import select
+from waypost._protocol.queries import matching, select
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
 from waypost._protocol.tally import FAILED, OVERDUE, UNTIMED, CallResult, bucket_for
 from waypost._protocol.traffic import PATIENCE_S, bucket_of
 from waypost.errors import NoInstance, Unavailable
-from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
+from waypost.model import SITE_KEY, Change, Instance, Query, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
 
@@ -103,7 +103,7 @@ class Service:
     @property
     def records(self) -> tuple[Record, ...]:
         """The records of all matching instances, including drained and unhealthy instances."""
-        return self._live.current().records
+        return self._live.current().listed().records
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -221,6 +221,8 @@ class LiveService:
         self._reported_run, self._first_attempts = -1, 0
         """The latest ``TrafficReporter.run`` whose first call has ended, and the attempts since."""
         self.records: tuple[Record, ...] = ()
+        self._is_listed = False
+        """Whether the application reads the list of instances, so that no change can wait."""
         self._clock_ns = clock_ns
         self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
         self.is_ready = False
@@ -242,6 +244,7 @@ class LiveService:
         self.pool.on_ejected = self._log_ejection
         live_view.on_weights.append(self._weigh)
         live_view.refreshes.append(self.refresh)
+        live_view.postponers.append(self._postpone)
         self.refresh()
         if live_view.suspects_in_use[self]:
             live_view.test_suspects()
@@ -504,13 +507,23 @@ class LiveService:
             self.is_released = True
             self.live_view.on_weights.remove(self._weigh)
             self.live_view.refreshes.remove(self.refresh)
+            self.live_view.postponers.remove(self._postpone)
             del self.live_view.suspects_in_use[self]
             self.live_view.test_suspects()
         return self.is_released
 
+    def listed(self) -> Self:
+        """Return this service without postponed changes, and postpone none from now on."""
+        self._is_listed = True
+        if self.live_view.is_postponed:
+            with suppress(Unavailable):  # The client may be closed.
+                self._client_loop.soon(partial(self.live_view.settle, at_any_cost=True))
+            self.catch_up_blocking()
+        return self
+
     def called_instances(self) -> tuple[Instance, ...]:
         """Return the instances in the pool without the spares."""
-        records = [endpoint.record for endpoint in self.pool.endpoints]
+        records = [endpoint.record for endpoint in self.listed().pool.endpoints]
         return tuple(record.instance for record in serving(records, self.live_view.rule))
 
     def _weigh(self, weights: dict[str, float]) -> None:
@@ -521,6 +534,11 @@ class LiveService:
         outcome = endpoint.why or f"ejected because {endpoint.why_ejected}"
         scope = "For marked calls, instance" if self.is_marked else "Instance"
         log.warning("%s %s/%s was %s.", scope, self.name, endpoint.id, outcome)
+
+    def _postpone(self, change: Change) -> bool:
+        is_gone = change.kind == "down" or not matching([change.record], self._query)
+        with self._lock:
+            return not self._is_listed and self.pool.postpone(change.record, is_gone=is_gone)
 
     def refresh(self) -> None:
         """Update the records and the pool from the view."""
