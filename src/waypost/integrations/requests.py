@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypedDict, Unpack
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import urlsplit
 
 import requests
 from requests.adapters import HTTPAdapter
@@ -25,10 +25,9 @@ from waypost.integrations._outbound.balancer import Balancer, CallRouter, router
 from waypost.integrations._outbound.call_request import text_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
-from waypost.integrations._outbound.service_names import host_header
 from waypost.integrations._outbound.tls import as_called, with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
-from waypost.integrations._outbound.urllib3_connections import use_instance_connections
+from waypost.integrations._outbound.urllib3_connections import InstanceManager
 from waypost.integrations._outbound.urllib3_retry import run_with_retry
 
 __all__ = ["Adapter", "AdapterOptions"]
@@ -115,26 +114,21 @@ class Adapter(HTTPAdapter):
         if route is None:
             return super().send(request, stream, timeout, verify, cert, proxies)
         for pool in self._pools.take_unused():
-            pool.disconnect()
+            pool.manager.disconnect()
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
-        has_own_host = "Host" in request.headers
-        request.headers.setdefault("Host", host_header(host, port, url.scheme))
         sent = request
         if mark is not None:  # Don't let a redirect or another thread see the mark.
             sent = request.copy()
             sent.headers.pop(BAGGAGE_HEADER, None)
             sent.headers.update({BAGGAGE_HEADER: mark.baggage} if mark.baggage else {})
+        target, called = f"{url.path}?{url.query}", (host, port, url.scheme == "https")
         new_call = partial(
-            _RequestsCall, self._router, self._pools, route, sent, url, has_own_host, options
+            _RequestsCall, self._router, self._pools, route, sent, target, called, options
         )
-        try:
-            with mark or nullcontext():
-                response = run_with_retry(
-                    new_call, self.max_retries, request.method or "", url.path, request.body
-                )
-        finally:
-            if not has_own_host:  # Don't let a redirect carry this header to another host.
-                del request.headers["Host"]
+        with mark or nullcontext():
+            response = run_with_retry(
+                new_call, self.max_retries, request.method or "", url.path, request.body
+            )
         # Digest authentication resends requests through ``response.connection``. Point the
         # attribute at this adapter so that those requests are load balanced too.
         response.connection, response.request = self, request
@@ -153,16 +147,9 @@ class _InstanceAdapter(HTTPAdapter):
     def __init__(self, destination: Destination, like: HTTPAdapter) -> None:
         super().__init__()
         self._like = like
-        self.poolmanager.connection_pool_kw = like.poolmanager.connection_pool_kw
-        use_instance_connections(self.poolmanager)
-        self._address = {"host": destination.host, "port": destination.port}
+        defaults = like.poolmanager.connection_pool_kw
+        self.poolmanager = self.manager = InstanceManager(destination, defaults)
         self.destination = destination
-
-    def disconnect(self) -> None:
-        """Close the connections, which ``close`` leaves open for as long as a response exists."""
-        pools = self.poolmanager.pools
-        for key in pools.keys():  # noqa: SIM118 (the container cannot be iterated)
-            pools[key].close()
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
         # requests turns verification off if the URL's scheme is http, so pass the pool's scheme.
@@ -175,22 +162,18 @@ class _InstanceAdapter(HTTPAdapter):
         response = self._like.build_response(req, resp)
         if self.destination.is_renamed and (location := response.headers.get("location")):
             response.headers["location"] = as_called(location, self.destination, str(req.url))
-        if response.is_redirect:
+        if self.destination.uses_tls and response.is_redirect:
             # Keep the caller's scheme. That prevents a downgrade of an https:// call, and lets an
             # http:// call continue in a session that has the adapter mounted only for http://.
             url, headers = urlsplit(str(req.url)), response.headers
             host = url.hostname or ""
-            if self.destination.uses_tls:
-                headers["location"] = with_scheme(headers["location"], host, url.scheme)
+            headers["location"] = with_scheme(headers["location"], host, url.scheme)
         return response
 
     def build_connection_pool_key_attributes(
         self, request: Any, verify: Any, cert: Any = None
     ) -> Any:
-        where, more = self._like.build_connection_pool_key_attributes(request, verify, cert)
-        if self.destination.uses_tls:
-            where["scheme"], more["server_hostname"] = "https", self.destination.name
-        return where | self._address, more
+        return self._like.build_connection_pool_key_attributes(request, verify, cert)
 
 
 class _RequestsCall(Urllib3Call[requests.Response]):
@@ -202,14 +185,12 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         pools: InstancePools[_InstanceAdapter],
         route: Route,
         request: requests.PreparedRequest,
-        url: SplitResult,
-        has_own_host: bool,
+        target: str,
+        called: tuple[str, int | None, bool],
         options: Mapping[str, Any],
     ) -> None:
         self._pools, self._request, self._options = pools, request, options
-        self.needs_tls = url.scheme == "https"
-        self._called = url.hostname or "", url.port, self.needs_tls
-        self._has_own_host, target = has_own_host, f"{url.path}?{url.query}"
+        self._called, self.needs_tls = called, called[2]
         super().__init__(router, route, request.method or "", target, request.headers, request.body)
 
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> requests.Response:
@@ -218,9 +199,9 @@ class _RequestsCall(Urllib3Call[requests.Response]):
             "timeout": self.prepare(endpoint.record.instance, self._options["timeout"], limit_s),
         }
         pool, request = self._pools.of(self.route.service, endpoint, *self._called), self._request
-        if pool.destination.is_renamed and not self._has_own_host:
+        if pool.manager.host_header and "Host" not in request.headers:
             request = request.copy()
-            request.headers["Host"] = pool.destination.authority
+            request.headers["Host"] = pool.manager.host_header
         response = pool.send(request, **options)
         if not options["stream"]:
             _ = response.content  # Read the body now, so that truncation counts as a failure.

@@ -18,7 +18,6 @@ from urllib3.poolmanager import PoolKey
 
 from waypost._balance import TrackedEndpoint
 from waypost._client.lanes import mark_of
-from waypost._protocol.destinations import Destination
 from waypost.integrations._options import check_options
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.call_request import baggage_in, text_of, with_baggage
@@ -27,7 +26,7 @@ from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
 from waypost.integrations._outbound.tls import as_called, with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
-from waypost.integrations._outbound.urllib3_connections import use_instance_connections
+from waypost.integrations._outbound.urllib3_connections import InstanceManager
 from waypost.integrations._outbound.urllib3_retry import run_with_retry
 
 __all__ = ["PoolManager", "PoolManagerOptions"]
@@ -101,7 +100,8 @@ class PoolManager(urllib3.PoolManager):
         )
         super().__init__(**options)
         self._router = router_of(balancer)
-        self._instance_pools = InstancePools(lambda _, to: (_pool_for(to, options), to))
+        defaults = self.connection_pool_kw
+        self._instance_pools = InstancePools(lambda _, to: InstanceManager(to, defaults))
 
     def connection_from_host(
         self,
@@ -125,21 +125,14 @@ class PoolManager(urllib3.PoolManager):
         route = self._router.find(host, port, scheme or "http", mark) if host else None
         if host is None or route is None:
             return super().connection_from_host(host, port, scheme, pool_kwargs)
-        for pool, _ in self._instance_pools.take_unused():
-            pool.close()
+        for manager in self._instance_pools.take_unused():
+            manager.disconnect()
         return _ServicePool(self, self._router, self._instance_pools, route, scheme, host, port)
 
     def clear(self) -> None:
         """Discard all connection pools, including those of instances."""
         super().clear()
         self._instance_pools.take_all()
-
-
-def _pool_for(to: Destination, options: PoolManagerOptions) -> HTTPConnectionPool:
-    plain = urllib3.PoolManager(**options)
-    use_instance_connections(plain)
-    plain.connection_pool_kw.setdefault("server_hostname", to.name)
-    return plain.connection_from_host(to.host, to.port, "https" if to.uses_tls else "http")
 
 
 class _ServicePool(HTTPConnectionPool):
@@ -152,7 +145,7 @@ class _ServicePool(HTTPConnectionPool):
         self,
         manager: PoolManager,
         router: CallRouter,
-        instance_pools: InstancePools[tuple[HTTPConnectionPool, Destination]],
+        instance_pools: InstancePools[InstanceManager],
         route: Route,
         scheme: str | None,
         host: str,
@@ -165,13 +158,8 @@ class _ServicePool(HTTPConnectionPool):
     def urlopen(self, method: str, url: str, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
         defaults = self.manager.connection_pool_kw
         retries = Retry.from_int(options.pop("retries", None), default=defaults.get("retries"))
-        headers: Any = options.get("headers") or ()
-        has_own_host = "host" in map(str.lower, headers)
-        if not has_own_host:
-            options["headers"] = headers = (
-                urllib3.HTTPHeaderDict(headers) if headers else dict[str, str]()
-            )
-            headers["Host"] = host_header(self.host, self.port, self.scheme or "http")
+        headers: Any = options.get("headers") or {}
+        options["headers"] = headers
         timeout = options.pop("timeout", defaults.get("timeout"))
         route, router = self.route, self.router
         mark = mark_of(baggage_in(headers.items()), router.own_lane)
@@ -183,7 +171,7 @@ class _ServicePool(HTTPConnectionPool):
                 (text_of(name), text_of(value))
                 for name, value in with_baggage(headers.items(), mark.baggage)
             )
-        new_call = partial(_PoolCall, self, route, method, url, timeout, has_own_host, options)
+        new_call = partial(_PoolCall, self, route, method, url, timeout, options)
         with mark or nullcontext():
             response = run_with_retry(new_call, retries, method, url, options.get("body"))
         if self.scheme == "https" and (location := response.get_redirect_location()):
@@ -201,22 +189,23 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         method: str,
         url: str,
         timeout: object,
-        has_own_host: bool,
         options: dict[str, Any],
     ) -> None:
         self._pool, self._method, self._url = pool, method, url
         self.needs_tls = pool.scheme == "https"
-        self._timeout, self._has_own_host, self._options = timeout, has_own_host, options
+        self._timeout, self._options = timeout, options
         super().__init__(pool.router, route, method, url, options["headers"], options.get("body"))
 
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> BaseHTTPResponse:
         named, service, options = self._pool, self.route.service, self._options
-        pool, to = named.instance_pools.of(
-            service, endpoint, named.host, named.port, self.needs_tls
+        manager = named.instance_pools.of(service, endpoint, named.host, named.port, self.needs_tls)
+        to = manager.destination
+        pool: HTTPConnectionPool = manager.connection_from_host(
+            named.host, named.port, named.scheme
         )
-        if to.is_renamed and not self._has_own_host:
-            options = options | {"headers": options["headers"].copy()}
-            options["headers"]["Host"] = to.authority
+        if manager.host_header and "host" not in map(str.lower, options["headers"]):
+            headers = urllib3.HTTPHeaderDict(options["headers"], Host=manager.host_header)
+            options = options | {"headers": headers}
         timeout = self.prepare(endpoint.record.instance, self._timeout, limit_s)
         response = pool.urlopen(
             self._method, self._url, retries=_NO_RETRY, timeout=timeout, **options

@@ -111,6 +111,7 @@ def warnings_of(modules: str, attribute: str, *scenario: str) -> list[str]:
         ("httpx.", "_transport_for_url", ("other_host_uses_proxy", "httpx"), ["uds"]),
         ("httpx2.", "_transport", ("other_host_uses_proxy", "httpx2 async"), ["uds"]),
         ("urllib3.", "pool_classes_by_scheme", ("slow_reads", "requests"), ["not hedged"]),
+        ("urllib3.", "_new_conn", ("slow_reads", "requests"), ["not hedged"]),
         ("urllib3.", "ConnectionCls", ("slow_reads", "urllib3"), ["not hedged"]),
         ("aiohttp.client_reqrep", "_timer", ("spent_body_is_not_repeated",), ["subclass"]),
         ("aiohttp.client_reqrep", "_timer", ("truncated_response_fails",), ["truncated"]),

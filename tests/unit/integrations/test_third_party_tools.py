@@ -8,7 +8,6 @@ from typing import Any
 import grpc
 import pytest
 import requests
-import urllib3
 
 import waypost
 from tests.support.grpc_replicas import grpc_replicas
@@ -118,17 +117,6 @@ async def test_hooks_of_an_adapter_subclass_apply_to_services() -> None:
             response = await asyncio.to_thread(session.get, "http://orders/")
 
     assert (response.reason, "signed: yes" in response.text) == ("Cached", True)
-
-
-async def test_stub_for_urllib3s_connections_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Stub(urllib3.connection.HTTPConnection):
-        def connect(self) -> None:
-            raise LookupError("The cassette has no such request.")
-
-    monkeypatch.setattr(urllib3.HTTPConnectionPool, "ConnectionCls", Stub)
-    async with replicas() as servers:
-        with waypost.urllib3.PoolManager(servers.balancer()) as manager, pytest.raises(LookupError):
-            await asyncio.to_thread(manager.request, "GET", "http://orders/")
 
 
 @pytest.mark.parametrize("name", ["httpx", "httpx2"])

@@ -1,4 +1,8 @@
-"""The connections from httpx and httpx2 to instances."""
+"""The connections from httpx and httpx2 to instances.
+
+A request keeps its URL, which tracers and mocks read. The network backend of each instance's
+transport connects to that instance instead.
+"""
 
 import asyncio
 import socket
@@ -30,6 +34,10 @@ _FOLLOWS_S: Final = 1.0
 
 httpx does not report which connection failed. After this time, it would have noticed the close.
 """
+_WITHOUT_BACKEND: Final = (
+    "blocking calls are not hedged, a slow name lookup counts as a connect timeout, and mocks see "
+    "the instance's address"
+)
 
 
 @cache
@@ -43,7 +51,7 @@ class InstanceTransport:
 
     Attributes:
         destination: The instance's address and name.
-        url_parts: The attributes of a URL that select the instance.
+        url_parts: The attributes of a URL to replace, if the backend cannot be replaced.
         target: The value of the ``TARGET_HEADER`` for the instance.
         needs_lookup: Whether the instance's host is a name.
     """
@@ -55,19 +63,22 @@ class InstanceTransport:
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
         self.destination = destination
         host, port = destination.host, destination.port
-        self.url_parts = {"host": host, "raw_host": host.encode(), "port": port}
-        if destination.uses_tls:
-            self.url_parts["raw_scheme"] = b"https"
         self.target = target_of(instance.service, host, instance.port)
         self.needs_lookup = not is_ip_address(host)
         self.reuse = reuse_of(host, port)
         self.chunks_ended_s = -_FOLLOWS_S
-        if not isinstance(transport, module.AsyncBaseTransport):
-            sliced = partial(Sliced, may_use_http2=http2)
-            wrap_network_backend(module, transport, sliced, "blocking calls are not hedged")
-        elif self.needs_lookup:
-            consequence = "a slow name lookup counts as a connect timeout"
-            wrap_network_backend(module, transport, _ResolvingBackend, consequence)
+        is_async = isinstance(transport, module.AsyncBaseTransport)
+
+        def wrap(backend: Any, core: Any) -> _RedirectedBackend:
+            if not is_async:
+                backend = Sliced(backend, core, http2)
+            elif self.needs_lookup:
+                backend = _ResolvingBackend(backend, core)
+            return _RedirectedBackend(backend, host, port)
+
+        self.url_parts: dict[str, object] = {}
+        if not wrap_network_backend(module, transport, wrap, _WITHOUT_BACKEND):
+            self.url_parts = {"raw_host": host.encode(), "port": port}
 
     def handle_request(self, request: Any, idle_max_s: float) -> Any:
         if self.reuse.is_distrusted and "upgrade" not in request.headers:
@@ -103,7 +114,8 @@ class InstanceTransport:
 
     def watch(self, response: Any) -> None:
         """Check the connection of a chunked response when its body ends."""
-        if "transfer-encoding" in response.headers:  # HTTP/2 does not have this header.
+        # HTTP/2 does not have this header, and a mocked response has no connection.
+        if "transfer-encoding" in response.headers and "network_stream" in response.extensions:
             response.stream = self._chunked_class(self, response)
 
     def _note_lost(self, began_s: float) -> None:
@@ -164,6 +176,19 @@ class _ChunkedBody:
         if not await self._transport.reuse.allows_async(self._content_type, self._is_closed):
             await self._socket.aclose()
         self._transport.chunks_ended_s = monotonic()
+
+
+class _RedirectedBackend:
+    """A blocking or async network backend that always connects to the same address."""
+
+    def __init__(self, backend: Any, host: str, port: int) -> None:
+        self._backend, self._address = backend, (host, port)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._backend, name)
+
+    def connect_tcp(self, host: str, port: int, **options: Any) -> Any:  # noqa: ARG002
+        return self._backend.connect_tcp(*self._address, **options)
 
 
 class _ResolvingBackend:

@@ -11,11 +11,11 @@ from waypost.integrations._outbound.library_changes import warn_of_missing
 
 def wrap_network_backend(
     module: Any, transport: Any, wrap: Callable[[Any, Any], Any], consequence: str
-) -> None:
+) -> bool:
     """Replace a transport's network backend with ``wrap(backend, httpcore)``.
 
     httpx does not pass httpcore's ``network_backend`` option on. ``consequence`` describes a call
-    without the wrapper.
+    without the wrapper. Return False if the backend cannot be replaced.
     """
     # httpx imports httpcore when it creates a transport.
     httpcore = sys.modules.get(module.__name__.replace("httpx", "httpcore"))
@@ -25,6 +25,8 @@ def wrap_network_backend(
         warn_of_missing(httpcore, f"{type(pool).__name__}._network_backend", consequence)
     else:
         pool._network_backend = wrap(pool._network_backend, httpcore)
+        return True
+    return False
 
 
 def proxy_transport(module: Any, client: Any, url: Any) -> Any:

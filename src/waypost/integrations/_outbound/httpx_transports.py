@@ -102,7 +102,7 @@ class _InstanceUrl:
     Copying avoids parsing a new URL, which would make each call about 20% slower.
     """
 
-    host, raw_host, port, raw_scheme = "", b"", 0, b""
+    raw_host, port, raw_scheme = b"", 0, b""
 
 
 class _FollowedStream:
@@ -280,8 +280,7 @@ class _HttpxCall(BalancedCall[Any]):
         self.transport, self.request, self.library = transport, request, transport.library.module
         router, method = transport.router, like or request.method
         self._is_whole = isinstance(request.stream, self.library.ByteStream)
-        self._scheme, self._name = request.url.scheme, request.url.host.removesuffix(".")
-        self.needs_tls = self._scheme in TLS_SCHEMES
+        self.needs_tls = request.url.scheme in TLS_SCHEMES
         is_idempotent = self._is_whole and (
             method in IDEMPOTENT_METHODS
             or router.may_repeat(
@@ -332,10 +331,8 @@ class _HttpxCall(BalancedCall[Any]):
 
     def addressed(self, endpoint: TrackedEndpoint, limit_s: float) -> tuple[Any, Any]:
         """Return the instance's connection pool and a copy of the request for that instance."""
-        request, service = self.request, self.route.service
-        pool = self.transport.pools.of(
-            service, endpoint, self._name, request.url.port, self.needs_tls
-        )
+        request, service, url = self.request, self.route.service, self.request.url
+        pool = self.transport.pools.of(service, endpoint, url.host, url.port, self.needs_tls)
         timeout = dict(request.extensions.get("timeout", ()))
         if limit_s < inf:
             timeout = {phase: shorter(timeout.get(phase), limit_s) for phase in _TIMEOUT_PHASES}
@@ -343,18 +340,17 @@ class _HttpxCall(BalancedCall[Any]):
         timeout["connect"] = shorter(self.lookup_s, self.connect_s)
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
-        sent.url = url = object.__new__(self.transport.library.url_class)
-        url.__dict__ = {
-            **request.url.__dict__,
-            "raw_scheme": self._scheme.encode(),
-            **pool.url_parts,
-        }
+        to = pool.destination
+        if to.uses_tls != self.needs_tls or pool.url_parts:
+            scheme = b"https" if to.uses_tls else url.raw_scheme
+            parts = {"raw_scheme": scheme, "raw_host": url.raw_host, "port": url.port}
+            sent.url = object.__new__(self.transport.library.url_class)
+            sent.url.__dict__ = url.__dict__ | parts | pool.url_parts
         if self.is_read and self._is_whole and not any(request.stream):
             sent.stream = self.transport.library.no_body
         sent.headers = headers = self.library.Headers(request.headers)
         headers[TARGET_HEADER] = pool.target
-        to = pool.destination
-        if to.is_renamed and headers.get("host") == request.url.netloc.decode():
+        if to.is_renamed and headers.get("host") == url.netloc.decode():
             headers["host"] = to.authority
         sent.extensions = {"sni_hostname": to.name, **request.extensions, "timeout": timeout}
         return pool, sent

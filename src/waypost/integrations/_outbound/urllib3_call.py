@@ -1,7 +1,7 @@
 """Load-balancing code that the urllib3 and requests integrations share."""
 
 from collections.abc import Mapping
-from functools import lru_cache
+from math import inf
 from types import NoneType
 from typing import Any, Final, TypeVar
 
@@ -95,22 +95,19 @@ class Urllib3Call(SyncCall[_R]):
     def follow(self, response: _R, body: OpenBody) -> None:
         urllib3_body.follow(self.raw(response), body)
 
-    def prepare(self, instance: Instance, given: Any, limit_s: float) -> Timeout:
+    def prepare(self, instance: Instance, given: Any, limit_s: float) -> Any:
         """Pass an attempt's settings to its connection, and return its timeout.
 
         ``given`` is a number, None, a (connect, read) pair or a ``Timeout``.
         """
+        target = target_of(instance.service, instance.host, instance.port)
+        attempt.set((id(self), self.connect_s, target, self.idle_max_s))
+        if limit_s == inf:
+            return given
         total = None
         if isinstance(given, Timeout):
             total, given = given.total, given.clone()
             given.total = None
             given = Timeout.resolve_default_timeout(given.connect_timeout), given.read_timeout
         connect, read = given if hasattr(given, "__len__") else (given, given)
-        target = target_of(instance.service, instance.host, instance.port)
-        attempt.set((id(self), self.connect_s, target, self.idle_max_s))
-        return _timeout(total, connect, read, limit_s)
-
-
-@lru_cache(64)  # A cached Timeout can be shared, because urllib3 copies it for each request.
-def _timeout(total: Any, connect: Any, read: Any, limit_s: float) -> Timeout:
-    return Timeout(total, shorter(connect, limit_s), shorter(read, limit_s))
+        return Timeout(total, shorter(connect, limit_s), shorter(read, limit_s))

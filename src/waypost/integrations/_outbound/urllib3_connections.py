@@ -1,13 +1,15 @@
 """The connections from urllib3 and requests to instances.
 
-They differ from urllib3's own in five ways: the connect timeout can be shortened without affecting
+Pools and connections have the host of the caller's URL, which tracers and mocks read. Only the
+socket goes to the instance. In addition, the connect timeout can be shortened without affecting
 uploads, errors before the request are marked, requests name their target, the rules in ``reuse``
-apply, and they wait in slices for hedging (see ``sync_call``).
+apply, and connections wait in slices for hedging (see ``sync_call``).
 """
 
 import http.client
 import io
 from contextvars import ContextVar
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
@@ -15,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final
 import urllib3
 from urllib3 import Timeout, connection, connectionpool
 
+from waypost._protocol.destinations import Destination
 from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.balanced_call import shorter
-from waypost.integrations._outbound.library_changes import warn_of_missing
 from waypost.integrations._outbound.reuse import reuse_of
 from waypost.integrations._outbound.sync_call import (
     SENT_AT_ONCE_BYTES,
@@ -25,6 +27,7 @@ from waypost.integrations._outbound.sync_call import (
     send_all,
     wait,
 )
+from waypost.integrations._outbound.urllib3_internals import RedirectedPool, use_pools
 
 attempt: Final = ContextVar[tuple[int, float, str, float]](
     "waypost_attempt", default=(0, inf, "", inf)
@@ -35,9 +38,6 @@ The limit includes the TLS handshake. urllib3's connect timeout also applies whi
 is sent, so it cannot be shortened.
 """
 _UNSENT: Final = "waypost_unsent_by"
-_WITHOUT_CONNECTIONS: Final = (
-    "calls through urllib3 and requests are not hedged, and fail if their instance is unreachable"
-)
 
 if TYPE_CHECKING:
     _Base = connection.HTTPConnection
@@ -72,6 +72,7 @@ class _Response(http.client.HTTPResponse):
 
 class _InstanceConnection(_Base):
     response_class: type[http.client.HTTPResponse] = _Response
+    address: tuple[str, int]
     _chunked_type: str | None = None
     """The content type of the previous response, if that response was chunked."""
     _responded_s = inf
@@ -113,7 +114,7 @@ class _InstanceConnection(_Base):
             response = super().getresponse()
         except ConnectionError:
             if self._chunked_type is not None:
-                reuse_of(self.host, self.port).note_closed()
+                reuse_of(*self.address).note_closed()
             raise
         self._responded_s = monotonic()
         self._chunked_type = response.headers.get("content-type", "") if response.chunked else None
@@ -125,7 +126,7 @@ class _InstanceConnection(_Base):
         if monotonic() - self._responded_s > attempt.get()[3]:
             return False
         if self._chunked_type is not None and self.sock is not None:
-            reuse = reuse_of(self.host, self.port)
+            reuse = reuse_of(*self.address)
             if not reuse.allows(self._chunked_type, self._is_closed_by_server):
                 return False
         return super().is_connected
@@ -186,22 +187,64 @@ def _unless_replaced(own: type, pool_class: Any) -> Any:
     )
 
 
-class HTTPConnectionPool(urllib3.HTTPConnectionPool):
+class HTTPConnectionPool(RedirectedPool):
     ConnectionCls: Any = _unless_replaced(HTTPConnection, urllib3.HTTPConnectionPool)
 
 
-class HTTPSConnectionPool(urllib3.HTTPSConnectionPool):
+class HTTPSConnectionPool(RedirectedPool, urllib3.HTTPSConnectionPool):
     ConnectionCls: Any = _unless_replaced(HTTPSConnection, urllib3.HTTPSConnectionPool)
 
 
-def use_instance_connections(manager: Any) -> None:
-    """Make a ``PoolManager`` create the connections of this module.
+class InstanceManager(urllib3.PoolManager):
+    """The pools of one instance, which connect to that instance for any URL.
 
-    urllib3 has no option for this, and does not document these two attributes.
+    Attributes:
+        destination: The instance's address and name.
+        host_header: The ``Host`` to add to requests, or "" if urllib3 derives the right one.
     """
-    if not hasattr(manager, "pool_classes_by_scheme"):
-        warn_of_missing(urllib3, "PoolManager.pool_classes_by_scheme", _WITHOUT_CONNECTIONS)
-    elif not hasattr(urllib3.HTTPConnectionPool, "ConnectionCls"):
-        warn_of_missing(urllib3, "HTTPConnectionPool.ConnectionCls", _WITHOUT_CONNECTIONS)
-    else:
-        manager.pool_classes_by_scheme = {"http": HTTPConnectionPool, "https": HTTPSConnectionPool}
+
+    def __init__(self, destination: Destination, defaults: dict[str, Any]) -> None:
+        super().__init__()
+        self.destination, self.connection_pool_kw = destination, defaults
+        address = destination.host, destination.port
+        self._keeps_host = use_pools(
+            self,
+            http=partial(HTTPConnectionPool, address),
+            https=partial(HTTPSConnectionPool, address),
+        )
+        is_derived = self._keeps_host and not destination.is_renamed
+        self.host_header = "" if is_derived else destination.authority
+        self._latest: tuple[object, Any] = None, None
+        """The latest lookup and its pool. urllib3's lookup takes 3% of a call's CPU time."""
+
+    def connection_from_host(
+        self,
+        host: str | None,
+        port: int | None = None,
+        scheme: str | None = "http",
+        pool_kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        lookup = host, port, pool_kwargs, self.connection_pool_kw.copy()
+        latest, pool = self._latest
+        if lookup == latest:
+            return pool
+        to, options = self.destination, dict(pool_kwargs or {})
+        if to.uses_tls:
+            name = self.connection_pool_kw.get("server_hostname") or to.name
+            options.setdefault("server_hostname", name)
+            # The default port of the URL's scheme must not appear in ``Host``.
+            scheme, port = "https", None if (scheme, port) == ("http", 80) else port
+        if not self._keeps_host:
+            host, port = to.host, to.port
+        pool = super().connection_from_host(host, port, scheme, options)
+        self._latest = lookup, pool
+        return pool
+
+    def disconnect(self) -> None:
+        """Close the connections, which ``clear`` leaves open for as long as a response exists."""
+        for key in self.pools.keys():  # noqa: SIM118 (the container cannot be iterated)
+            self.pools[key].close()
+
+    def clear(self) -> None:
+        super().clear()
+        self._latest = None, None
