@@ -13,24 +13,22 @@ import copy
 import sys
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 from math import inf
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 import aiohttp
-from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse
-from yarl import URL
+from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse, hdrs
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._client.lanes import mark_of
-from waypost._protocol.addresses import Address
 from waypost._protocol.baggage import BAGGAGE_HEADER
-from waypost._protocol.destinations import Destination, destination_of
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost.integrations._call_target import TARGET_HEADER, target_of
+from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._options import HookOptions
-from waypost.integrations._outbound.aiohttp_connections import Attempt, attempts
+from waypost.integrations._outbound.aiohttp_connections import Attempt, Connector
 from waypost.integrations._outbound.aiohttp_internals import call_identity, total_timeout
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import (
@@ -106,9 +104,9 @@ send a used-up generator as an empty body, so the middleware raises the error ag
 def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
     """Create a client middleware that sends requests to the instances of a service.
 
-    Middlewares that come later in the list see each attempt, with the instance's address in the
-    URL. Requests raise ``aiohttp.ClientConnectorError`` if the service has no available instance.
-    Requests to other hosts are passed through unchanged.
+    Middlewares that come later in the list see each attempt. Requests raise
+    ``aiohttp.ClientConnectorError`` if the service has no available instance. Requests to other
+    hosts are passed through unchanged.
 
     Args:
         balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
@@ -165,7 +163,9 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     ) -> None:
         url = request.url
         self._request, self._handler, self._url = request, handler, url
-        self._host = request.headers.get("Host", "")
+        connector: Any = request.session.connector
+        wrapper = getattr(connector and connector.connect, "__self__", None)
+        self._pools = (wrapper if type(wrapper) is Connector else Connector(connector)).pools
         if request.proxy is not None:
             request.update_proxy(None, None, None)
         self._tls_name = request.server_hostname
@@ -190,33 +190,35 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> ClientResponse:
         if limit_s < inf:
             return await self._send_within(endpoint, limit_s)
-        # Copy the request for every attempt after the first, because a hedged attempt runs while
-        # the first attempt is still using the original.
-        request = self._request
-        if len(self.tried) > 1:
+        request: Any = self._request
+        url, service = self._url, self.route.service
+        pool = self._pools.of(
+            service, endpoint, url.raw_host or "", url.explicit_port, self.needs_tls
+        )
+        to = pool.destination
+        # A hedge runs while the first attempt is still using the original request, and an outer
+        # middleware may send the original again.
+        if len(self.tried) > 1 or to.is_renamed:
             request = copy.copy(request)
+            request.url, request.server_hostname = url, self._tls_name
             request.headers = request.headers.copy()
-        instance = endpoint.record.instance
-        url = self._url
-        to = destination_of(instance, url.raw_host or "", url.explicit_port, self.needs_tls)
-        request.url = _at(url.scheme, to, url.raw_path_qs)
-        request.headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
-        renames = to.is_renamed and self._host == url.host_port_subcomponent
-        request.headers["Host"] = to.authority if renames else self._host
-        request.server_hostname = (self._tls_name or to.name) if to.uses_tls else None
-        attempt = Attempt(request, self, endpoint)
+            if to.is_renamed and request.headers.get("Host") == url.host_port_subcomponent:
+                request.headers["Host"] = to.authority
+        request.headers[TARGET_HEADER] = pool.target
+        request.waypost_attempt = attempt = Attempt(self, endpoint, url, pool)
         try:
             response = await self._handler(request)
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
-            attempt.note_lost()
+            if attempt.use is not None and attempt.use.chunked_type is not None:
+                pool.reuse.note_closed()
             raise
         finally:
-            # An outer middleware may send the request again.
-            request.url, request.server_hostname = url, self._tls_name
-            request.headers["Host"] = self._host
-            attempts.pop(request, None)
-        attempt.note_response(response)
-        if location := response.headers.get("Location"):
+            request.waypost_attempt = None
+        headers = response.headers
+        if (use := attempt.use) is not None:
+            use.responded_s, is_chunked = monotonic(), hdrs.TRANSFER_ENCODING in headers
+            use.chunked_type = headers.get(hdrs.CONTENT_TYPE, "") if is_chunked else None
+        if location := headers.get(hdrs.LOCATION):
             if to.is_renamed:
                 _set_location(response, as_called(location, to, str(url)))
             elif self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
@@ -298,13 +300,6 @@ def _set_location(response: Any, location: str) -> None:
 def _with_writable_headers(kind: type) -> type:
     """Return a subclass of a response class in which ``headers`` is an ordinary attribute."""
     return type(kind.__name__, (kind,), {"headers": None})
-
-
-@lru_cache(1_024)
-def _at(scheme: str, to: Destination, path: str) -> URL:
-    """Return the URL of a request to an instance."""
-    scheme = "https" if to.uses_tls else scheme
-    return URL(f"{scheme}://{Address(to.host, to.port)}{path}", encoded=True)
 
 
 async def _read_ahead(response: ClientResponse) -> None:

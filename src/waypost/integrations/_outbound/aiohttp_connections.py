@@ -2,84 +2,40 @@
 
 A middleware can see neither a request's timeouts nor its connection. This module therefore wraps
 ``connect`` of the session's connector. The wrapper does not affect requests to other hosts.
+
+A request has the instance's address only while it connects, so tracers and middlewares see its URL.
 """
 
 from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any
 
-from aiohttp import ClientRequest, ClientResponse, ClientTimeout
+import msgspec
+from aiohttp import ClientTimeout
 from aiohttp.connector import Connection
+from yarl import URL
 
 from waypost._balance import ServicePool, TrackedEndpoint
+from waypost._protocol.addresses import Address
+from waypost._protocol.destinations import Destination
+from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.instance_pools import InstancePools
-from waypost.integrations._outbound.reuse import Reuse, reuse_of
-
-attempts: Final[dict[ClientRequest, "Attempt"]] = {}
-"""The attempts that wait for a response. The sender of a request removes its entry."""
-_CHUNKED_TYPE: Final = "waypost_chunked_type"
-"""The attribute of a protocol that holds the content type of its previous response, if chunked."""
-_RESPONDED_S: Final = "waypost_responded_s"
-"""The attribute of a protocol that holds the time at which its previous response began."""
-_OWNER: Final = "waypost_owner"
-"""The attribute of a protocol that holds the pools and the endpoint of its latest request."""
-_Owner = tuple["_InstancePool", ServicePool, TrackedEndpoint]
+from waypost.integrations._outbound.reuse import reuse_of
+from waypost.model import Instance
 
 
-class Attempt:
-    """One request of a call to one instance."""
-
-    protocol: Any = None
-    follows_chunks = False
-
-    def __init__(
-        self, request: ClientRequest, call: AsyncCall[Any], endpoint: TrackedEndpoint
-    ) -> None:
-        """Add the attempt to ``attempts``, so that it applies when the request connects."""
-        self.call, self.endpoint, self.connect_s = call, endpoint, call.connect_s
-        connector: Any = request.session.connector
-        if connector is not None and not hasattr(connector, "waypost_connect"):
-            wrapper = _Connector(connector)
-            connector.connect = connector.waypost_connect = wrapper.connect
-            connector.close = wrapper.close
-        attempts[request] = self
-
-    @property
-    def _reuse(self) -> Reuse:
-        return reuse_of(self.endpoint.instance.host, self.endpoint.instance.port)
-
-    def note_lost(self) -> None:
-        """Record that the connection broke before a response arrived."""
-        if self.follows_chunks:
-            self._reuse.note_closed()
-
-    def note_response(self, response: ClientResponse) -> None:
-        """Record the facts about a response that decide whether its connection is reused."""
-        if self.protocol is not None:
-            setattr(self.protocol, _RESPONDED_S, monotonic())
-            if "Transfer-Encoding" in response.headers:
-                setattr(self.protocol, _CHUNKED_TYPE, response.headers.get("Content-Type", ""))
-
-    async def may_reuse(self, connection: Connection, content_type: str) -> bool:
-        """Check a connection that has carried a chunked response, and close it if it is unsafe."""
-        reuse, protocol = self._reuse, self.protocol
-        setattr(protocol, _CHUNKED_TYPE, None)
-        try:
-            self.follows_chunks = await reuse.allows_async(
-                content_type, lambda: not protocol.is_connected()
-            )
-        finally:
-            if not self.follows_chunks:
-                connection.close()
-        return self.follows_chunks
-
-
-class _InstancePool:
+class InstancePool:
     """The connections in aiohttp's pool whose latest request went to one instance."""
 
-    def __init__(self) -> None:
+    def __init__(self, instance: Instance, to: Destination) -> None:
+        self.destination = to
+        scheme = "https" if to.uses_tls else "http"
+        self.origin = URL(f"{scheme}://{Address(to.host, to.port)}", encoded=True)
+        self.target = target_of(instance.service, instance.host, instance.port)
+        self.reuse = reuse_of(to.host, to.port)
+        self.is_closed = False
         self.connections: dict[Any, Connection] = {}
         """The latest use of each protocol. A ``Connection`` loses its protocol on release."""
 
@@ -90,67 +46,121 @@ class _InstancePool:
         self.connections = {key: use for key, use in self.connections.items() if key.is_connected()}
 
     def close(self) -> None:
+        self.is_closed = True
         while self.connections:
             # With TLS, ``close`` would keep the socket open until the instance responds.
             self.connections.popitem()[0].abort()
 
 
-class _Connector:
-    """Provides the replacements for a connector's ``connect`` and ``close`` methods."""
+class LatestUse(msgspec.Struct):
+    """The latest request on a connection, which is the protocol's attribute ``waypost_use``."""
+
+    pool: InstancePool
+    instances: ServicePool
+    endpoint: TrackedEndpoint
+    responded_s: float = inf
+    chunked_type: str | None = None
+    """The content type of the latest response, if that response was chunked."""
+
+
+class Attempt(msgspec.Struct):
+    """One request to one instance, which is the request's attribute ``waypost_attempt``."""
+
+    call: AsyncCall[Any]
+    endpoint: TrackedEndpoint
+    url: URL
+    pool: InstancePool
+    use: LatestUse | None = None
+    """The state of the connection, once the attempt has one."""
+
+
+class Connector:
+    """Replaces the ``connect`` and ``close`` methods of an aiohttp connector."""
 
     def __init__(self, connector: Any) -> None:
+        if connector is None:
+            raise RuntimeError("Session is closed")  # This is aiohttp's own error.
         self._connect, self._close = connector.connect, connector.close
+        connector.connect, connector.close = self.connect, self.close
         # Calls in flight include those that wait for the connector's limit, without a connection.
-        self._pools = InstancePools(lambda *_: _InstancePool(), _InstancePool.is_busy)
+        self.pools = InstancePools(InstancePool, InstancePool.is_busy)
         self._cached: tuple[object, float, object] = None, inf, None
         """The latest timeout and connect limit, and the timeout that combines them."""
 
     def close(self, **options: Any) -> Any:
-        self._pools.take_all()  # They must no longer count toward the process's limit.
+        self.pools.take_all()  # They must no longer count toward the process's limit.
         return self._close(**options)
 
-    async def connect(self, req: ClientRequest, traces: Any, timeout: ClientTimeout) -> Any:
-        if (attempt := attempts.get(req)) is None:
+    async def connect(self, req: Any, traces: Any, timeout: ClientTimeout) -> Any:
+        attempt: Attempt | None = getattr(req, "waypost_attempt", None)
+        url, tls_name = req.url, req.server_hostname
+        # A later middleware may have sent the request to another host.
+        if attempt is None or (url is not attempt.url and url.raw_host != attempt.url.raw_host):
             connection = await self._connect(req, traces=traces, timeout=timeout)
-            if owner := getattr(connection.protocol, _OWNER, None):  # The URL has its address.
-                owner[0].connections.pop(connection.protocol, None)
+            if latest := getattr(connection.protocol, "waypost_use", None):
+                latest.pool.connections.pop(connection.protocol, None)
             return connection
-        attempt.call.note_total(timeout.total or inf)
+        call, to = attempt.call, attempt.pool.destination
+        call.note_total(timeout.total or inf)
         original, connect_s, limited = self._cached
-        if original is not timeout or connect_s != attempt.connect_s:
-            limited = _limited(timeout, attempt.connect_s)
-            self._cached = timeout, attempt.connect_s, limited
-        while True:
-            connection = await self._connect(req, traces=traces, timeout=limited)
-            attempt.protocol = protocol = connection.protocol
-            if not self._claim(connection, attempt):
-                connection.close()
-                continue
-            content_type = getattr(protocol, _CHUNKED_TYPE, None)
-            if content_type is None or await attempt.may_reuse(connection, content_type):
-                return connection
+        if original is not timeout or connect_s != call.connect_s:
+            limited = _limited(timeout, call.connect_s)
+            self._cached = timeout, call.connect_s, limited
+        req.url = attempt.pool.origin
+        req.server_hostname = (tls_name or to.name) if to.uses_tls else None
+        try:
+            while True:
+                connection = await self._connect(req, traces=traces, timeout=limited)
+                protocol = connection.protocol
+                use: LatestUse | None = getattr(protocol, "waypost_use", None)
+                if use is None or use.pool is not attempt.pool or use.pool.is_closed:
+                    use = self._claim(protocol, use, attempt)
+                if use is None or monotonic() - use.responded_s > call.idle_max_s:
+                    connection.close()
+                    continue
+                use.pool.connections[protocol] = connection
+                for unused in self.pools.take_unused():
+                    unused.close()
+                if use.chunked_type is None or await _may_follow_chunks(connection, use):
+                    attempt.use = use
+                    return connection
+        finally:
+            req.url, req.server_hostname = url, tls_name
 
-    def _claim(self, connection: Connection, attempt: Attempt) -> bool:
-        """Add a connection to its instance's pool. Return False if the attempt must not use it."""
-        protocol: Any = attempt.protocol
-        service = attempt.call.route.service
-        pool = self._pools.of(service, attempt.endpoint, "", None, needs_tls=False)
-        owner: _Owner | None = getattr(protocol, _OWNER, None)
-        if owner is None or owner[0] is not pool:
-            if owner is not None:
-                previous, instances, endpoint = owner
-                previous.connections.pop(protocol, None)
-                # aiohttp pools connections by address. If the previous instance stopped while this
-                # process was frozen, its connection may still look open. The previous pool may
-                # also have been closed while aiohttp was running a trace callback.
-                if instances.find(endpoint.id) is not endpoint or not protocol.is_connected():
-                    return False
-            setattr(protocol, _OWNER, (pool, service.pool, attempt.endpoint))
-            pool.forget_closed()
-        pool.connections[protocol] = connection
-        for unused in self._pools.take_unused():
-            unused.close()
-        return monotonic() - getattr(protocol, _RESPONDED_S, inf) <= attempt.call.idle_max_s
+    def _claim(self, protocol: Any, latest: LatestUse | None, attempt: Attempt) -> LatestUse | None:
+        """Move a connection to the attempt's pool. Return None if the attempt must not use it."""
+        call, endpoint, url = attempt.call, attempt.endpoint, attempt.url
+        service = call.route.service
+        # The attempt's pool may have been closed while the attempt had no connection.
+        pool = self.pools.of(
+            service, endpoint, url.raw_host or "", url.explicit_port, call.needs_tls
+        )
+        use = LatestUse(pool, service.pool, endpoint)
+        if latest is not None:
+            latest.pool.connections.pop(protocol, None)
+            # aiohttp pools connections by address. If the previous instance stopped while this
+            # process was frozen, its connection may still look open. The previous pool may
+            # also have been closed while aiohttp was running a trace callback.
+            has_left = latest.instances.find(latest.endpoint.id) is not latest.endpoint
+            if has_left or not protocol.is_connected():
+                return None
+            use.responded_s, use.chunked_type = latest.responded_s, latest.chunked_type
+        protocol.waypost_use = use
+        pool.forget_closed()
+        return use
+
+
+async def _may_follow_chunks(connection: Any, use: LatestUse) -> bool:
+    """Check a connection that has carried a chunked response, and close it if it is unsafe."""
+    protocol, is_safe = connection.protocol, False
+    try:
+        is_safe = await use.pool.reuse.allows_async(
+            use.chunked_type or "", lambda: not protocol.is_connected()
+        )
+    finally:
+        if not is_safe:
+            connection.close()
+    return is_safe
 
 
 def _limited(timeout: ClientTimeout, connect_s: float) -> ClientTimeout:
