@@ -3,6 +3,8 @@
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from tests.support.ports import free_port
+
 
 class App:
     """An HTTP service that echoes the method and path with a configurable status."""
@@ -28,7 +30,8 @@ class App:
             def log_message(self, format: str, *args: object) -> None:
                 pass
 
-        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        # The port must refuse connections after close().
+        self.server = ThreadingHTTPServer(("127.0.0.1", free_port()), Handler)
         self.url = f"http://127.0.0.1:{self.server.server_port}"
         # close() waits for one polling interval, which is 0.5 s by default.
         threading.Thread(target=self.server.serve_forever, args=(0.01,), daemon=True).start()

@@ -4,6 +4,7 @@ import json
 import socket
 import urllib.request
 
+from tests.support.ports import free_port
 from tests.support.processes import FREE_API_PORTS, Cli
 
 
@@ -21,8 +22,10 @@ def test_agent_serves_under_the_host_name_until_stopped(cli: Cli) -> None:
 
 def test_leave_stops_the_agent_and_force_leave_removes_a_dead_one(cli: Cli) -> None:
     with cli.serve() as node:
-        with cli.start("agent", "--name", "m1", *FREE_API_PORTS, server=node.address) as agent:
-            port = agent.read_json()["http"].rpartition(":")[2]
+        port = str(free_port())  # The second "leave" must not reach the agent of another test.
+        options = "--name", "m1", "--http-port", port, "--dns-port", "0"
+        with cli.start("agent", *options, server=node.address) as agent:
+            agent.read_json()
             assert cli.spawn("leave", "--http-port", port, server=node.address).code == 0
             assert agent.wait().code == 0
         assert cli.spawn("leave", "--http-port", port, server=node.address).code == 3

@@ -117,7 +117,7 @@ def test_second_signal_ends_the_wait(cli: Cli, server: str, tmp_path: Path, targ
 def test_connection_is_busy_from_request_to_response(host: str) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with ExitStack() as stack:
-        listener = stack.enter_context(socket.create_server((host, 0), family=family))
+        listener = stack.enter_context(socket.create_server((host, free_port()), family=family))
         port = listener.getsockname()[1]
         client = stack.enter_context(socket.create_connection((host, port)))
         poll_until(lambda: count_busy(host, port, 0) == 1, "the unaccepted connection is busy")
@@ -138,7 +138,7 @@ def test_connection_is_busy_from_request_to_response(host: str) -> None:
 
 
 def test_connections_of_another_address_are_ignored() -> None:
-    with socket.create_server(("127.0.0.2", 0)) as other:
+    with socket.create_server(("127.0.0.2", free_port())) as other:
         port = other.getsockname()[1]
         with (
             socket.create_server(("127.0.0.3", port)),

@@ -3,11 +3,12 @@
 import os
 import sys
 
+from tests.support.ports import free_port
 from tests.support.processes import Process, run_process
 from waypost import ServiceRegistry
 
 PROVIDER = """
-import threading, http.server
+import sys, threading, http.server
 from waypost import ServiceProvider, ServiceRegistry
 
 class Hello(http.server.BaseHTTPRequestHandler):
@@ -17,7 +18,7 @@ class Hello(http.server.BaseHTTPRequestHandler):
         self.wfile.write(b"three orders")
     def log_message(self, *_): pass
 
-server = http.server.HTTPServer(("127.0.0.1", 0), Hello)
+server = http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), Hello)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 
 registry = ServiceRegistry()
@@ -38,7 +39,9 @@ print(consumer.call_service(url).text)
 def test_consumer_calls_a_provider_in_another_process() -> None:
     with ServiceRegistry(embedded=True) as registry:
         environment = os.environ | {"WAYPOST": registry.address}
-        with Process([sys.executable, "-c", PROVIDER], env=environment) as provider:
+        with Process(
+            [sys.executable, "-c", PROVIDER, str(free_port())], env=environment
+        ) as provider:
             assert provider.read_line() == "started"
 
             called = run_process([sys.executable, "-c", CONSUMER], env=environment)

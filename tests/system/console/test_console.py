@@ -11,6 +11,7 @@ from playwright.sync_api import Page, Route, expect
 import waypost
 from tests.support.browser import VIEWS, chromium, demo, faults_of
 from tests.support.nodes import server_in_thread
+from tests.support.ports import free_port
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost.model import Instance
@@ -72,7 +73,7 @@ def test_views_fit_all_screens_and_explain_an_election() -> None:
 
 def test_remote_site_is_shown_with_its_spillover() -> None:
     with ExitStack() as stack, chromium() as page:
-        b = stack.enter_context(server_in_thread())
+        b = stack.enter_context(server_in_thread(native_port=free_port()))
         instance = Instance("orders", "far", "127.0.0.2", 80)
         b.submit(b.server.registry.register(instance, ttl_ms=0)).result()
         sites = {"b": b.server.native_address}

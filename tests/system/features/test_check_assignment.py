@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.check_targets import ok, target
 from tests.support.clusters import Cluster
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from waypost._protocol.commands import LogBatch, Register
 from waypost._protocol.health_checks import Check
@@ -53,9 +54,8 @@ async def test_localhost_check_moves_to_the_instance_address_on_failover(
     async with Cluster(tmp_path) as cluster:
         await cluster.start()
         registry, features = cluster.up["b"].registry, cluster.up["b"].features
-        # Choose the port on 127.0.0.1, where other tests may hold ports too.
-        with socket.create_server(("127.0.0.1", 0)) as inside, socket.socket() as outside:
-            port = inside.getsockname()[1]
+        port = free_port()
+        with socket.create_server(("127.0.0.1", port)) as inside, socket.socket() as outside:
             outside.bind(("127.0.0.3", port))
             async with target(ok(), inside), target(ok(b"", "500 Oh"), outside):
                 instance = Instance("orders", "o-1", "127.0.0.3", port, node="a")

@@ -23,7 +23,7 @@ import waypost
 from tests.support.etcd import ETCDCTL, EtcdServer
 from tests.support.next_release import build_next_release
 from tests.support.paths import SAMPLES
-from tests.support.ports import free_ports
+from tests.support.ports import free_port, free_ports
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
 from waypost._protocol.connection_string import parse_connection_string
@@ -308,8 +308,9 @@ def use_up_descriptors(lab: Lab) -> Iterator[NodeProcess]:
 
 @causes("ComponentDown", "warning")
 def occupy_nacos_port(lab: Lab) -> Iterator[NodeProcess]:
-    with socket.create_server(("127.0.0.1", 0)) as occupant:
-        node = lab.single("--http-port", str(occupant.getsockname()[1] - 1000))
+    port = free_port()
+    with socket.create_server(("127.0.0.1", port + 1000)):
+        node = lab.single("--http-port", str(port))
         yield node
     restart(node)
 

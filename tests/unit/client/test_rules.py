@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from tests.support.ports import free_port
 from tests.support.routing import canary_rule
 from tests.support.scripted_node import Peer, client_and_node, connect_here, scripted
 from tests.support.waiting import wait_until
@@ -43,7 +44,7 @@ async def test_rule_changes_with_the_next_event_and_survives_a_reconnect() -> No
 
 
 async def test_process_that_starts_during_an_outage_has_the_rule(tmp_path: Path) -> None:
-    async with scripted() as node:
+    async with scripted(free_port()) as node:
         address = str(node.address)
         async with connect_here(address, cache_dir=tmp_path) as registry:
             watch = registry.watch("orders")

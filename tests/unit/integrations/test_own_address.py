@@ -19,6 +19,7 @@ from aiohttp import test_utils, web
 from starlette.applications import Starlette
 
 import waypost
+from tests.support.ports import free_port
 from tests.support.waiting import poll_until
 from waypost._client import own_host
 from waypost._protocol.readiness import PROBE_PATH
@@ -114,7 +115,9 @@ def test_ipv6_only_server_registers_ipv6_address(
         local_host="127.0.0.1", welcome=SimpleNamespace(public_host="")
     )
 
-    with socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=is_dual) as server:
+    with socket.create_server(
+        ("::", free_port()), family=socket.AF_INET6, dualstack_ipv6=is_dual
+    ) as server:
         assert own_host.default_host(connection, server.getsockname()[1]) == expected
 
 
@@ -126,7 +129,7 @@ def test_ipv6_only_server_without_ipv6_address_is_reported(
         local_host="127.0.0.2", welcome=SimpleNamespace(public_host="")
     )
 
-    with socket.create_server(("::", 0), family=socket.AF_INET6) as server:
+    with socket.create_server(("::", free_port()), family=socket.AF_INET6) as server:
         own_host.default_host(connection, server.getsockname()[1])
 
     assert "accepts only IPv6" in caplog.text
@@ -256,7 +259,7 @@ def test_public_host_name_works_with_one_loopback_address(
         local_host="127.0.0.1", welcome=SimpleNamespace(public_host="node.invalid")
     )
 
-    with socket.create_server(("127.0.0.1", 0)) as local:
+    with socket.create_server(("127.0.0.1", free_port())) as local:
         port = local.getsockname()[1]
         assert own_host.default_host(connection, port) == "127.0.0.1"
         with socket.create_server(("127.0.0.3", port)):

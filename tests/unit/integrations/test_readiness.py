@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.ports import free_port
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client import own_host
@@ -274,7 +275,7 @@ async def test_worker_that_has_closed_its_socket_does_not_register(
     worker = WaitingWorker()
     monkeypatch.setattr(server_registration, "join_workers", lambda *_, **__: worker)
     async with running_server() as node:
-        with socket.create_server(("127.0.0.1", 0)) as listener:
+        with socket.create_server(("127.0.0.1", free_port())) as listener:
             port = listener.getsockname()[1]
             hook = AsyncServer("orders", {"registry": node.native_address, "port": port})
             hook.start(holds_signal=False)

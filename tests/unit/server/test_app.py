@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.ports import free_port
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTPS_PORT, ServerConfig
@@ -34,7 +35,8 @@ async def test_failed_start_releases_ports_and_data_directory(
     tmp_path: Path, option: str, started: set[str]
 ) -> None:
     node = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
-    ports = dict.fromkeys(("native_port", "http_port", "dns_port", "https_port", "dns_tls_port"), 0)
+    options = "native_port", "http_port", "dns_port", "https_port", "dns_tls_port"
+    ports = {each: free_port() for each in options}
     with socket.create_server(("127.0.0.1", 0)) as taken:
         server = Server(ServerConfig(node=node, **ports | {option: taken.getsockname()[1]}))
         with pytest.raises(OSError, match="in use"):
@@ -58,7 +60,9 @@ async def test_listener_that_fails_to_stop_does_not_keep_others_open(
         raise RuntimeError
 
     monkeypatch.setattr(DnsListener, "stop", stop_and_fail)
-    server = Server(ServerConfig(native_port=0, http_port=0, dns_port=0))
+    server = Server(
+        ServerConfig(native_port=free_port(), http_port=free_port(), dns_port=free_port())
+    )
     await server.start()
     assert listening(server) >= {"native", "http", "dns"}
 

@@ -9,6 +9,7 @@ from typing import cast
 import msgspec
 import pytest
 
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
@@ -207,7 +208,7 @@ async def test_second_process_with_the_same_node_id_is_rejected() -> None:
 
 
 async def test_link_reconnects_when_the_peer_restarts() -> None:
-    one, two = await PeerHarness(1).start(), await PeerHarness(2).start()
+    one, two = await PeerHarness(1).start(), await PeerHarness(2).start(free_port())
     one.peers.want({2: two.address})
     await one.wait_for_link(2)
     await two.wait_for_link(1)

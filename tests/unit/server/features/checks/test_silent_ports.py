@@ -10,6 +10,7 @@ import pytest
 
 from tests.support import nacos_peer, native_peer
 from tests.support.nodes import LocalServer, running_server
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from waypost._protocol.commands import Register
 from waypost._protocol.host_port import split_host_port
@@ -46,7 +47,8 @@ async def test_providers_stay_registered_until_their_ports_close(protocol: str) 
 
         with ExitStack() as stack:
             listeners = [
-                stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)
+                stack.enter_context(socket.create_server(("127.0.0.1", free_port())))
+                for _ in range(3)
             ]
             for listener in listeners:
                 await register_and_reset(server, protocol, listener.getsockname()[1])
