@@ -32,8 +32,8 @@ def free_ports(count: int) -> list[int]:
             # its HTTP port plus 1000, so the ranges in between must stay free.
             continue
         try:
+            _reserve(port)  # Otherwise, the trial could block a port just as its owner binds it.
             socket.create_server(("127.0.0.1", port)).close()
-            _reserve(port)
         except OSError:
             continue
         found.add(port)
