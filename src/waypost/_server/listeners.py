@@ -160,7 +160,8 @@ class HttpListener(Listener):
             allow_query_token=config.allow_query_token,
         )
         context.follow_auth_mode(dispatcher.set_auth_mode)
-        suits = None if nacos is None else nacos.suits
+        self._nacos = nacos
+        suits = None if nacos is None else nacos.reserve
         self.server = HttpServer(dispatcher, registry.files, config.host, port, suits)
 
     async def start(self) -> None:
@@ -173,6 +174,8 @@ class HttpListener(Listener):
             self._context.publish("https", address)
 
     async def stop(self) -> None:
+        if self._nacos is not None:
+            self._nacos.release()
         await self.server.stop()
 
 

@@ -32,14 +32,20 @@ class NacosServer:
         self.clients = ConnectedClients(node, features)
         self._host = host
         self._listeners: list[asyncio.Server | TlsListener] = []
+        self._reserved: dict[int, socket.socket] = {}
 
-    def suits(self, http_port: int) -> bool:
-        """Return True if the gRPC port that corresponds to an HTTP port is available."""
+    def reserve(self, http_port: int) -> bool:
+        """Hold the gRPC port for an HTTP port until it is served. Return False if it is taken."""
         try:
-            self._listen(http_port).close()
+            self._reserved[http_port] = self._listen(http_port)
         except OSError:
             return False
         return True
+
+    def release(self) -> None:
+        """Close the reserved ports that an interrupted start has left unused."""
+        while self._reserved:
+            self._reserved.popitem()[1].close()
 
     async def start(self, http_port: int) -> tuple[str, int] | None:
         """Start listening and return the address, or None if the port is unavailable."""
@@ -78,7 +84,7 @@ class NacosServer:
         The user did not request this port explicitly, so a failure must not stop the node.
         """
         try:
-            return self._listen(http_port)
+            return self._reserved.pop(http_port, None) or self._listen(http_port)
         except OSError as error:
             warning = (
                 f"Nacos gRPC clients cannot connect, because port {http_port + PORT_OFFSET} is "

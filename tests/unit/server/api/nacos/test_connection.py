@@ -12,6 +12,7 @@ from tests.support.nodes import running_server, server_in_thread
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.unit.server.api.nacos.harness import NacosHarness
+from waypost._server.api.nacos.server import NacosServer
 from waypost._server.listeners import NacosListener
 
 
@@ -94,6 +95,17 @@ async def test_disabled_api_opens_no_port_and_gets_501():
     async with running_server(without={"nacos"}) as server:
         assert "nacos" not in server.addresses
         await server.request("/nacos/v1/cs/configs?dataId=a", 501)
+
+
+async def test_port_zero_holds_the_grpc_port_during_startup(monkeypatch: pytest.MonkeyPatch):
+    async def take_port(_: NacosServer, http_port: int) -> None:
+        socket.create_server(("127.0.0.1", http_port + 1000)).close()
+
+    monkeypatch.setattr(NacosServer, "start", take_port)
+
+    with pytest.raises(OSError, match="in use"):
+        async with running_server():
+            pass
 
 
 def test_grpc_port_in_use_is_a_warning():
