@@ -11,6 +11,7 @@ import gc
 import random
 import struct
 import tracemalloc
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -24,9 +25,12 @@ from tests.support.frame_kinds import FRAME_KINDS, REQUEST_KINDS
 from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import RESPONSES, WITHOUT_RESPONSE, Peer
 from tests.support.waiting import wait_until
+from tests.unit.server.api.containers import sizes
 from waypost._protocol import admin_wire, agent_wire, provider_wire, wire
 from waypost._protocol.commands import Attach, Deregister, Register, SetHealth
 from waypost._protocol.frames import encode_frame
+from waypost._server.api.native.framed_connection import LINGER_S
+from waypost._server.catalog.history import EntryChanges
 from waypost.model import Instance, Query
 
 KINDS = sorted(FRAME_KINDS.values())
@@ -297,29 +301,37 @@ async def test_every_request_gets_one_response_of_its_kind(
             assert set(received) <= allowed
 
 
+async def retained_after_90_clients(native: NativeHarness, good: Peer) -> Counter[str]:
+    """Send a fixed input. Count the items of each table, and the objects of each class."""
+    rng = random.Random(3)
+    for n in range(30):
+        hostile = [run_hostile_client(native, rng.random(), each) for each in INPUTS.values()]
+        await asyncio.gather(assert_served(native, good, n), *hostile)
+        await native.advance(1, check_idle=True)
+        await good.fence()
+    await assert_no_leftovers(native, good)
+    del native.peers[1:]
+    await asyncio.sleep(LINGER_S)  # A timer on real time holds each transport that was hung up.
+    gc.collect()
+    # The history keeps every write up to its limit. Plain containers count toward their tables.
+    ignored = EntryChanges, dict, list, tuple
+    objects = Counter(str(type(each)) for each in gc.get_objects() if type(each) not in ignored)
+    return objects + sizes(native)
+
+
 async def test_hostile_clients_leave_no_memory_behind() -> None:
     async with native_harness() as native:
         good = await native.connect()
-        sizes: list[int] = []
-        objects: list[int] = []
-        for _ in range(3):
-            rng = random.Random(3)  # Every round sends the same input.
-            for n in range(30):
-                hostile = [
-                    run_hostile_client(native, rng.random(), make_input)
-                    for make_input in INPUTS.values()
-                ]
-                await asyncio.gather(assert_served(native, good, n), *hostile)
-                await native.advance(1, check_idle=True)
-                await good.fence()
-            await assert_no_leftovers(native, good)
-            del native.peers[1:]
-            gc.collect()
-            if not tracemalloc.is_tracing():
-                tracemalloc.start()  # The first round has filled the caches.
-            else:
-                sizes.append(tracemalloc.get_traced_memory()[0])
-            objects.append(len(gc.get_objects()))
-        tracemalloc.stop()
-        assert sizes[-1] - sizes[0] < 200_000, sizes
-        assert objects[-1] - objects[-2] < 200, objects
+        rounds = [await retained_after_90_clients(native, good)]  # This fills the caches.
+        tracemalloc.start()
+        try:
+            for _ in range(2):
+                rounds.append(await retained_after_90_clients(native, good))
+                rounds[-1]["bytes"] = tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+
+    # A leak grows in every round, unlike a table that is resized or the work of another thread.
+    growth = (rounds[1] - rounds[0]) & (rounds[2] - rounds[1])
+    assert growth.pop("bytes", 0) < 250_000  # The history and the counts take half of this.
+    assert {name: count for name, count in growth.items() if count >= 30} == {}
