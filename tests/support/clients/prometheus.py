@@ -13,6 +13,7 @@ from urllib.parse import quote
 from tests.support.clients.program import SHUTDOWN_POLL_S, Program
 from tests.support.downloads import installed
 from tests.support.ports import free_ports
+from tests.support.waiting import TIMEOUT_S
 
 GLOBAL = "global: {scrape_interval: 200ms, scrape_timeout: 200ms}\n"
 
@@ -60,7 +61,7 @@ class Prometheus(Program):
         return [each for each in active if each["scrapePool"] == job]
 
     def _get(self, path: str) -> Any:
-        with urllib.request.urlopen(self._url + path, timeout=10) as response:
+        with urllib.request.urlopen(self._url + path, timeout=TIMEOUT_S) as response:
             return json.load(response)["data"]
 
 

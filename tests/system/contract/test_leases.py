@@ -83,7 +83,7 @@ async def test_disconnected_instance_is_suspect_for_the_grace_period(
             await peer.attach(f"s-{service}", ttl_ms=20_000, grace_ms=400)
             await peer.register(service, "o1", f"s-{service}")
             await recorder.next_of("up")
-        disconnected_at = time.monotonic()
+            disconnected_at = time.monotonic()
         suspect = await recorder.next()
         gone = await recorder.next()
 

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import waypost
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, poll_until
 from tests.unit.client.programs import run_python
 from waypost._client import loop_watchdog
 from waypost.testing import _controller
@@ -65,7 +65,7 @@ def test_clients_share_a_thread_that_ends_with_the_last_client(address: str) -> 
             await two.register("h3", port=20)
             with waypost.connect(address, cache_dir=None) as three:
                 assert len(three.resolve("h3").records) == 20
-                assert len(client_threads()) == 1
+                poll_until(lambda: len(client_threads()) == 1, "the clients share one thread")
 
     asyncio.run(run())
     for thread in set(client_threads()) - before:

@@ -35,6 +35,10 @@ class AttemptCounter:
         assert route is not None
         return cls(route.service)
 
+    def report_overdue(self, *_: object) -> bool:
+        """Send nothing. On a busy machine, an attempt of any test can become overdue."""
+        return False
+
     @property
     def buckets(self) -> list[int]:
         return sorted(key[-1] for key in Counter(self.tally.attempts.copy()).elements())

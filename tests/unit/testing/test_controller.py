@@ -294,7 +294,7 @@ def test_http_api_opens_on_first_use(waypost_registry: TemporaryRegistry) -> Non
         url = f"http://{waypost_registry.http_address}/api/v1/services/orders"
         assert waypost_registry.http_address in url
 
-        with urllib.request.urlopen(url, timeout=5) as response:
+        with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
             reply = json.load(response)
 
     assert [each["id"] for each in reply["instances"]] == ["o-1"]

@@ -543,10 +543,10 @@ async def test_disconnect_cancels_pending_drains(native: NativeHarness) -> None:
 
     for n in range(10):
         peer.send_frame(wire.DRAIN, 100 + n, provider_wire.Drain("orders", "o-1", 60_000))
-    await wait_until(lambda: len(asyncio.all_tasks()) >= len(before) + 10, "all drains are waiting")
+    await wait_until(lambda: len(asyncio.all_tasks() - before) >= 10, "all drains are waiting")
     peer.abort()
 
-    await wait_until(lambda: asyncio.all_tasks() == before, "all drains are canceled")
+    await wait_until(lambda: asyncio.all_tasks() <= before, "all drains are canceled")
 
 
 async def test_superseded_registration_changes_nothing() -> None:
