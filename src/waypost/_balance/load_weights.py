@@ -74,11 +74,11 @@ Without a limit, entries would accumulate as a server replaces its workers.
 
 
 class _Sums:
-    __slots__ = ("by_process", "completed", "failed", "open", "open_s", "round")
+    __slots__ = ("by_process", "completed", "failed", "open", "open_s", "round", "weight")
 
     def __init__(self) -> None:
         self.completed = self.failed = self.open_s = self.open = 0.0
-        self.round = 0
+        self.round, self.weight = 0, 1.0
         self.by_process: dict[int, tuple[int, float]] = {}
         """A map from each process id to the process's latest report.
 
@@ -97,12 +97,13 @@ class LoadWeights:
     def __len__(self) -> int:
         return len(self._sums)
 
-    def add(self, load: LoadReport) -> None:
+    def add(self, load: LoadReport, weight: float = 1.0) -> None:
+        """Record a report of an instance that has a positive registered ``weight``."""
         sums = self._sums.get(load.id) or self._sums.setdefault(load.id, _Sums())
         sums.completed += load.completed
         sums.failed += load.failed
         sums.open_s += load.open_s
-        sums.round = self._round
+        sums.round, sums.weight = self._round, weight
         if len(sums.by_process) > _PROCESSES_MAX:
             sums.by_process.clear()
         sums.by_process[load.process] = self._round, load.open
@@ -126,7 +127,7 @@ class LoadWeights:
             usual_times = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
             failed = max(sums.failed - normal_rate * (sums.completed + sums.failed), 0)
             speed = (sums.completed + failed + 1) / (usual_times + _FAILURE * failed + 1)
-            room = (1 + usual_open) / (1 + sums.open)
+            room = (1 + usual_open * sums.weight) / (1 + sums.open)
             weight = min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT
             if weight < 0.9:
                 weights[name] = max(round(weight, 3), LIGHTEST)
@@ -137,14 +138,15 @@ class LoadWeights:
 
 
 def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
-    """Return the service's median response time and its mean number of open requests.
+    """Return the service's median response time and its open requests per unit of weight.
 
     Both statistics weight each instance by its number of completed requests. Without this
     weighting, slow instances would be treated as normal as soon as half of the instances were slow.
     """
     responding = sorted((s.open_s / s.completed, s.completed) for s in everybody if s.completed)
     if not responding:
-        return 1.0, sum(sums.open for sums in everybody) / len(everybody)
+        return 1.0, sum(sums.open for sums in everybody) / sum(sums.weight for sums in everybody)
     upto = list(accumulate(completed for _, completed in responding))
     median_s, _ = responding[bisect_left(upto, upto[-1] / 2)]
-    return median_s, sum(sums.open * sums.completed for sums in everybody) / upto[-1]
+    capacity = sum(sums.weight * (sums.completed / upto[-1]) for sums in everybody) or 1.0
+    return median_s, sum(sums.open * sums.completed for sums in everybody) / upto[-1] / capacity

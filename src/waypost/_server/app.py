@@ -141,7 +141,7 @@ def build_features(
     issuers = TrustedIssuers(node)
     identities = IdentityOperations(registry, peers, issuers)
 
-    routing, load_rounds = RoutingOperations(registry), LoadRounds(peers)
+    routing, load_rounds = RoutingOperations(registry), LoadRounds(peers, lambda: node.catalog)
     is_collected = node.settings.collects_traffic
     traffic = Traffic(
         lambda: node.catalog, node.clock, node.wall_ms, peers, is_collected=is_collected

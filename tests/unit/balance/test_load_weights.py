@@ -81,3 +81,10 @@ def test_few_calls_are_rejected_by_shedding_servers(
     monkeypatch.setitem(SHEDDING, setting, SHEDDING[setting]._replace(measured_s=5))
 
     assert rejected_percent(setting, "ours", 0) < percent
+
+
+def test_heavy_instance_may_have_more_open_requests() -> None:
+    weights = with_two_healthy_peers()
+    weights.add(LoadReport("s", "c", 40, 0, 2.0, 8), weight=4)
+
+    assert not weights.take()

@@ -17,6 +17,7 @@ import msgspec
 
 from waypost._balance.load_weights import REPORT_S, LoadWeights
 from waypost._protocol import wire
+from waypost._server.catalog.state import Catalog
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
@@ -59,7 +60,8 @@ Listener = Callable[[bytes], None]
 class LoadRounds:
     """Collects the load reports of all services on one node, and publishes instance weights."""
 
-    def __init__(self, peers: PeerChannels) -> None:
+    def __init__(self, peers: PeerChannels, catalog: Callable[[], Catalog]) -> None:
+        self._catalog = catalog
         self.round_s = REPORT_S
         self._channel = peers.channel("load", self._take_relayed)
         self._services: dict[ServiceName, LoadWeights] = defaultdict(LoadWeights)
@@ -99,7 +101,10 @@ class LoadRounds:
         # ids.
         self._reporters.add((load.id, load.process % 64))
         if load.service in self._listeners:
-            self._services[load.service].add(load)
+            records = self._catalog().service(load.service)
+            record = records.get(load.id) if records else None
+            weight = record.instance.weight if record else None
+            self._services[load.service].add(load, weight or 1.0)
         if self._timer is None:
             self._begin_round()
 
