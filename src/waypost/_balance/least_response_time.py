@@ -28,12 +28,19 @@ balancers of Finagle and Linkerd.
 
 from collections.abc import Mapping, Sequence
 from math import floor
+from typing import Final
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.latency import ALIKE
 from waypost._balance.policy import Rng
 from waypost._balance.shares import lottery
 from waypost._balance.working_set import WorkingSet
+
+_UNREPORTED_MAX: Final = 1_000
+"""The number of picks without an outcome after which all instances are used again.
+
+Only outcomes resize and rotate the working set. Fewer calls than this fit in ``pool.KNOWN_S``.
+"""
 
 
 class LeastResponseTime:
@@ -83,8 +90,11 @@ class LeastResponseTime:
 
     def pick(self) -> TrackedEndpoint:
         """Pick the instance for a new call."""
-        self._working_set.calls += 1
-        best = self.choose(self._tickets)
+        working_set = self._working_set
+        working_set.calls += 1
+        best = self._better_of_two(self._tickets)
+        if self._overflow and working_set.calls > _UNREPORTED_MAX:
+            best = self._better(working_set.any_like(best), best)
         if best.in_flight:
             for other in self._overflow.get(best, ()):
                 if other.in_flight < best.in_flight and not other.is_withdrawn:
@@ -94,6 +104,13 @@ class LeastResponseTime:
         return best
 
     def choose(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
+        """Pick one of the endpoints for a retry."""
+        weights = [each.weight for each in endpoints]
+        if min(weights) < max(weights):
+            endpoints = lottery(endpoints, weights, self._random())
+        return self._better_of_two(endpoints)
+
+    def _better_of_two(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Sample two endpoints at random, and return the one that is expected to respond sooner."""
         n = len(endpoints)
         # Draw one of the n * (n - 1) ordered pairs with a single random number. The second endpoint

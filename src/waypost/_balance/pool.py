@@ -196,7 +196,7 @@ class ServicePool:
         if not self._peers or record.suspect or (old and old.record.suspect):
             return False
         arrives = not is_gone and is_pickable(record)
-        if old and is_pickable(old.record):
+        if old and is_pickable(old.record):  # The instance changes or leaves.
             policy = self._routing.group_of(old).policy
             assert isinstance(policy, LeastResponseTime)
             if arrives or not (self._take_peers(old.record) and policy.withdraw(old)):

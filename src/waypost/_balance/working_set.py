@@ -80,10 +80,17 @@ class WorkingSet:
 
     def discard(self, endpoint: TrackedEndpoint) -> None:
         """Keep an instance from becoming a member."""
-        for endpoints in (self._order, *self._classes.values()):
+        classes = {share: some.copy() for share, some in self._classes.items()}  # Picks read them.
+        for endpoints in (self._order, *classes.values()):
             with suppress(ValueError):
                 endpoints.remove(endpoint)
-        self._classes = {share: some for share, some in self._classes.items() if some}
+        self._classes = {share: some for share, some in classes.items() if some}
+
+    def any_like(self, member: TrackedEndpoint) -> TrackedEndpoint:
+        """Return a random instance of a member's class. This method needs no lock."""
+        alike = self._classes.get(member.share * member.weight) or [member]
+        other = alike[int(self._random() * len(alike))]
+        return other if self._random() < other.load_weight else member
 
     def _classify(self) -> None:
         self._classes = {}
@@ -96,7 +103,8 @@ class WorkingSet:
         """Return each member's relative share, and the instances to use if that member is busy."""
         shares: dict[TrackedEndpoint, float] = {}
         overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
-        total = sum(share * len(endpoints) for share, endpoints in self._classes.items())
+        # All shares can be 0 in a group that is no longer in use.
+        total = sum(share * len(endpoints) for share, endpoints in self._classes.items()) or 1
         for share, endpoints in self._classes.items():
             count = _count_members(endpoints, self._size * (share * len(endpoints) / total))
             members = endpoints[:count]

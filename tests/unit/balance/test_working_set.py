@@ -138,3 +138,17 @@ def test_calls_follow_the_weights(light: int, heavy: int, in_flight: int) -> Non
 @pytest.mark.parametrize("policy", ["random", "round_robin", "weighted"])
 def test_other_policies_use_all_instances(policy: PolicyName) -> None:
     assert len(Consumer(fleet(20), policy).call(200)) == 20
+
+
+def test_picks_without_outcomes_leave_the_set() -> None:
+    consumer = Consumer(fleet(20))
+    consumer.call(1)
+
+    assert len({consumer.pool.pick() for _ in range(1_500)}) == 20
+
+
+def test_retries_follow_the_weights() -> None:
+    pool = Consumer(fleet(2, "b") + fleet(1, "c", 9)).pool
+    retries = Counter(pool.pick_except(["b0"]).id for _ in range(1_000))
+
+    assert retries["b1"] == pytest.approx(100, rel=0.3)
