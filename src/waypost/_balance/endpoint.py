@@ -36,6 +36,8 @@ class TrackedEndpoint:
         load_weight: The weight that the registry derived from load reports, where 1 is normal.
         joined_ns: The start of the current or upcoming slow start, or None if there is none.
         used_ns: The end of the latest call that the working set has seen.
+        ended_s: The end of the latest HTTP response, including its body.
+        keep_alive_s: The idle time for which the server is known to keep a connection open.
         known_until_s: The time until which fast, successful calls need not be measured.
         strikes: The evidence from consecutive failures that the instance is broken.
         last_failure_ns: The time of the latest failure.
@@ -65,6 +67,7 @@ class TrackedEndpoint:
         "calls",
         "cost",
         "ejected_ns",
+        "ended_s",
         "error_s",
         "failed_at_ns",
         "failure_rate",
@@ -75,6 +78,7 @@ class TrackedEndpoint:
         "is_unmeasured",
         "is_withdrawn",
         "joined_ns",
+        "keep_alive_s",
         "key_share",
         "known_until_s",
         "last_failure_ns",
@@ -116,7 +120,7 @@ class TrackedEndpoint:
         self.why = ""
         self.load_weight = 1.0
         self.joined_ns: int | None = None
-        self.known_until_s = 0.0
+        self.known_until_s = self.ended_s = self.keep_alive_s = 0.0
         self.used_ns = -inf
         # The ``overload`` module maintains these fields.
         self.rejections = self.overloaded_until_ns = 0

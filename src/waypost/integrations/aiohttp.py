@@ -220,9 +220,11 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             use.chunked_type = headers.get(hdrs.CONTENT_TYPE, "") if is_chunked else None
         if location := headers.get(hdrs.LOCATION):
             if to.is_renamed:
-                _set_location(response, as_called(location, to, str(url)))
-            elif self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
-                _set_location(response, with_scheme(location, url.raw_host or "", "https"))
+                location = as_called(location, to, str(url))
+            if self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
+                location = with_scheme(location, url.raw_host or "", "https")
+            if location != headers[hdrs.LOCATION]:
+                _set_location(response, location)
         if self.is_idempotent and not response.content.is_eof():
             await _read_ahead(response)
         return response

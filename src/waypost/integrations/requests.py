@@ -196,7 +196,7 @@ class _RequestsCall(Urllib3Call[requests.Response]):
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> requests.Response:
         options: dict[str, Any] = {
             **self._options,
-            "timeout": self.prepare(endpoint.record.instance, self._options["timeout"], limit_s),
+            "timeout": self.prepare(endpoint, self._options["timeout"], limit_s),
         }
         pool, request = self._pools.of(self.route.service, endpoint, *self._called), self._request
         if pool.manager.host_header and "Host" not in request.headers:

@@ -206,12 +206,13 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         if manager.host_header and "host" not in map(str.lower, options["headers"]):
             headers = urllib3.HTTPHeaderDict(options["headers"], Host=manager.host_header)
             options = options | {"headers": headers}
-        timeout = self.prepare(endpoint.record.instance, self._timeout, limit_s)
+        timeout = self.prepare(endpoint, self._timeout, limit_s)
         response = pool.urlopen(
             self._method, self._url, retries=_NO_RETRY, timeout=timeout, **options
         )
         if to.is_renamed and (location := response.headers.get("location")):
-            origin = f"http://{host_header(named.host, named.port, 'http')}"
+            scheme = named.scheme or "http"
+            origin = f"{scheme}://{host_header(named.host, named.port, scheme)}"
             response.headers["location"] = as_called(location, to, origin)
         return response
 

@@ -91,3 +91,18 @@ async def test_grpc_uses_the_port_named_grpc() -> None:
                 await asyncio.to_thread(blocking.unary_unary("/shop.Orders/Missing"), b"")
     finally:
         await server.stop(None)
+
+
+@EVERY_CALLER
+async def test_redirect_of_a_named_instance_keeps_tls(name: str, tmp_path: Path) -> None:
+    ca, pem = certified("localhost", tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(pem)
+    async with replicas(count=1, tls=tls) as servers:
+        own = f"localhost:{servers.ports[0]}"
+        async with caller(name, waypost.Balancer(f"static:orders={own}"), ca=str(ca)) as call:
+            for host in (own, "orders"):
+                servers.faults = [f"http://{host}/next"]
+                response = await call("GET", "https://orders/", None, {"Authorization": "secret"})
+                assert response.text.startswith("get /next")
+                assert "authorization: secret" in response.text

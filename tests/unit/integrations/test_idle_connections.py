@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from itertools import count
 from random import Random
+from time import monotonic
 
 import pytest
 
@@ -12,7 +13,7 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import EVERY_CHANNEL, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost.integrations._outbound import balanced_call, instance_pools
+from waypost.integrations._outbound import instance_pools, reuse
 from waypost.integrations._outbound.balancer import router_of
 from waypost.integrations._outbound.instance_pools import POOLS_MAX, POOLS_MIN, InstancePools
 
@@ -148,7 +149,8 @@ async def test_only_a_balanced_post_replaces_an_old_connection(
     connections: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(balanced_call, "FRESH_S", fresh_s)
+    monkeypatch.setattr(reuse, "FRESH_S", fresh_s)
+    monkeypatch.setattr(reuse, "floor", lambda _: 0)
     async with (
         replicas(count=instances) as servers,
         caller(name, servers.balancer(policy="round_robin", hedge=60)) as call,
@@ -157,3 +159,30 @@ async def test_only_a_balanced_post_replaces_an_old_connection(
             await call(method, URL)
 
         assert servers.accepted == connections
+
+
+@EVERY_CALLER
+async def test_post_learns_the_keep_alive(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with (
+        replicas(count=2) as servers,
+        caller(name, servers.balancer(policy="round_robin")) as call,
+    ):
+        for idle_s, connections in (0, 2), (200, 4), (100, 4), (300, 6):
+            monkeypatch.setattr(reuse, "monotonic", lambda s=idle_s: monotonic() + s)
+            for _ in range(2):
+                await call("POST", URL)
+            assert servers.accepted == connections
+
+
+@pytest.mark.parametrize(
+    ("ended_s", "is_open", "learned_s"), [(0, True, 9), (7, True, 2), (0, False, 0)]
+)
+def test_keep_alive_counts_from_the_end_of_the_body(
+    ended_s: float, is_open: bool, learned_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reuse, "monotonic", lambda: 10)
+    endpoint = Client(1).service.pool.pick()
+    endpoint.in_flight, endpoint.ended_s = 1, ended_s
+
+    assert reuse.is_too_old(endpoint, 0, lambda: is_open)
+    assert endpoint.keep_alive_s == learned_s

@@ -6,8 +6,9 @@ A middleware can see neither a request's timeouts nor its connection. This modul
 A request has the instance's address only while it connects, so tracers and middlewares see its URL.
 """
 
+import selectors
+from functools import partial
 from math import inf
-from time import monotonic
 from typing import Any
 
 import msgspec
@@ -22,7 +23,7 @@ from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.instance_pools import InstancePools
-from waypost.integrations._outbound.reuse import reuse_of
+from waypost.integrations._outbound.reuse import is_too_old, reuse_of
 from waypost.model import Instance
 
 
@@ -115,7 +116,10 @@ class Connector:
                 use: LatestUse | None = getattr(protocol, "waypost_use", None)
                 if use is None or use.pool is not attempt.pool or use.pool.is_closed:
                     use = self._claim(protocol, use, attempt)
-                if use is None or monotonic() - use.responded_s > call.idle_max_s:
+                if use is None or (
+                    call.checks_age
+                    and is_too_old(attempt.endpoint, use.responded_s, partial(_is_open, protocol))
+                ):
                     connection.close()
                     continue
                 use.pool.connections[protocol] = connection
@@ -148,6 +152,15 @@ class Connector:
         protocol.waypost_use = use
         pool.forget_closed()
         return use
+
+
+def _is_open(protocol: Any) -> bool:
+    """Check the socket, because an event loop that was blocked has not seen the server close it."""
+    if not (protocol.is_connected() and (sock := protocol.transport.get_extra_info("socket"))):
+        return False
+    with selectors.DefaultSelector() as selector:
+        selector.register(sock, selectors.EVENT_READ)
+        return not selector.select(0)
 
 
 async def _may_follow_chunks(connection: Any, use: LatestUse) -> bool:

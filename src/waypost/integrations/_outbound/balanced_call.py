@@ -38,7 +38,6 @@ from waypost.integrations._outbound.call_report import (
 )
 from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, text_of
 from waypost.integrations._outbound.open_body import OpenBody
-from waypost.integrations._outbound.reuse import FRESH_S
 from waypost.integrations._outbound.route import REPORT_PAUSE_S, REPORTS_WAIT_S, Route
 from waypost.model import Instance, InstanceId
 
@@ -78,8 +77,8 @@ class BalancedCall(ABC, Generic[_R]):
     """Whether the caller requires TLS, even from instances that do not declare it."""
     is_timed = True
     """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
-    idle_max_s = inf
-    """How long a connection may have been idle for this call to use it. See ``reuse``."""
+    checks_age = False
+    """Whether the call avoids connections that have been idle for long. See ``reuse``."""
     key: AffinityKey | None = None
     not_before_s = 0.0
     """The time before which a server has forbidden another attempt, on any instance."""
@@ -130,7 +129,7 @@ class BalancedCall(ABC, Generic[_R]):
             and len(pool.serving) > 1
         )
         if not (is_idempotent and router.max_attempts > 1) and len(pool.serving) > 1:
-            self.idle_max_s = FRESH_S
+            self.checks_age = True
         if timeout_s is not None or router.deadline_s or router.attempt_timeout_s:
             self.ends_s = now_s + min(
                 router.deadline_s or inf, inf if timeout_s is None else timeout_s
@@ -327,6 +326,7 @@ class BalancedCall(ABC, Generic[_R]):
         if status == MISDIRECTED and _is_rejection(started.instance, response):
             outcome = "failed_after_sending"  # The body is used up, see ``rejection_in``.
         endpoint = started.endpoint
+        endpoint.ended_s = now_s = monotonic()
         if outcome not in FINAL_OUTCOMES:
             self.end(started, outcome, label, str(status), has_response=status != MISDIRECTED)
             self.note_failure(started, "error")
@@ -337,7 +337,7 @@ class BalancedCall(ABC, Generic[_R]):
                 # Keep the attempt in flight, or the instance's connections could be closed.
                 self.follow(response, OpenBody(self.route, started.service.begin(endpoint), None))
             return following
-        now_s, self.is_unharmed = monotonic(), True
+        self.is_unharmed = True
         if self.has_open_body(response):
             elapsed_s, report = now_s - started.began_ns / 1e9, None
             if self.is_idempotent:
@@ -396,6 +396,8 @@ class BalancedCall(ABC, Generic[_R]):
         # A reset may only mean that the server closed an idle keep-alive connection. If there is no
         # other instance, retry the same instance on a new connection.
         is_reset = outcome == "failed_after_sending" and not (is_timeout or self.is_response(error))
+        if is_reset:
+            started.endpoint.keep_alive_s = 0.0
         is_dropped = started.endpoint.record.suspect and started.endpoint.is_out
         may_repeat = is_reset and len(self.tried) == 1 and not is_dropped
         same = started.endpoint if may_repeat else None

@@ -15,6 +15,7 @@ from time import monotonic
 from typing import Any, Final
 from weakref import ref
 
+from waypost._balance import TrackedEndpoint
 from waypost._client.host_names import is_ip_address
 from waypost._protocol.destinations import Destination
 from waypost.integrations._call_target import target_of
@@ -22,13 +23,13 @@ from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
 from waypost.integrations._outbound.httpcore_waits import Sliced
 from waypost.integrations._outbound.httpx_internals import wrap_network_backend
-from waypost.integrations._outbound.reuse import reuse_of
+from waypost.integrations._outbound.reuse import is_too_old, reuse_of
 from waypost.model import Instance
 
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
 """The time limit for the current attempt's name lookup, or None for no limit."""
-_idle_max_s: Final = ContextVar("idle_max_s", default=inf)
-"""The ``idle_max_s`` of the call that is being sent."""
+_checked: Final = ContextVar[TrackedEndpoint | None]("checked", default=None)
+"""The instance that is being called, if the call checks the age of its connection."""
 _FOLLOWS_S: Final = 1.0
 """How soon after a chunked response a lost request is blamed on the reuse of its connection.
 
@@ -80,31 +81,31 @@ class InstanceTransport:
         if not wrap_network_backend(module, transport, wrap, _WITHOUT_BACKEND):
             self.url_parts = {"raw_host": host.encode(), "port": port}
 
-    def handle_request(self, request: Any, idle_max_s: float) -> Any:
+    def handle_request(self, request: Any, checked: TrackedEndpoint | None) -> Any:
         if self.reuse.is_distrusted and "upgrade" not in request.headers:
             # The pool can hand a connection to another thread without noticing that its socket was
             # just closed. With this header, the connection never returns to the pool.
             request.headers["connection"] = "close"
         began_s = monotonic()
-        _idle_max_s.set(idle_max_s)
+        _checked.set(checked)
         try:
             return _note_response(self._transport.handle_request(request))
         except self._lost_errors:
             self._note_lost(began_s)
             raise
         finally:
-            _idle_max_s.set(inf)
+            _checked.set(None)
 
-    async def handle_async_request(self, request: Any, idle_max_s: float) -> Any:
+    async def handle_async_request(self, request: Any, checked: TrackedEndpoint | None) -> Any:
         began_s = monotonic()
-        _idle_max_s.set(idle_max_s)
+        _checked.set(checked)
         try:
             return _note_response(await self._transport.handle_async_request(request))
         except self._lost_errors:
             self._note_lost(began_s)
             raise
         finally:
-            _idle_max_s.set(inf)
+            _checked.set(None)
 
     def close(self) -> None:
         self._transport.close()
@@ -148,9 +149,10 @@ class _ExtraInfo:
         self._function, self._stream = method.__func__, ref(method.__self__)
 
     def __call__(self, info: str) -> Any:
-        if info == "is_readable" and monotonic() - self.responded_s > _idle_max_s.get():
-            return True
-        return self._function(self._stream(), info)
+        value = self._function(self._stream(), info)
+        if info == "is_readable" and not value and (endpoint := _checked.get()):
+            return is_too_old(endpoint, self.responded_s, lambda: True)
+        return value
 
 
 class _ChunkedBody:

@@ -376,7 +376,7 @@ class _HttpxCall(BalancedCall[Any]):
 class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
     def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         pool, sent = self.addressed(endpoint, limit_s)
-        response = pool.handle_request(sent, self.idle_max_s)
+        response = pool.handle_request(sent, endpoint if self.checks_age else None)
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
         if not self.reads_ahead(response):
@@ -397,7 +397,7 @@ class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
         pool, sent = self.addressed(endpoint, limit_s)
         if pool.needs_lookup:
             lookup_limit_s.set(self.lookup_s)
-        response = await pool.handle_async_request(sent, self.idle_max_s)
+        response = await pool.handle_async_request(sent, endpoint if self.checks_age else None)
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
         if not self.reads_ahead(response):

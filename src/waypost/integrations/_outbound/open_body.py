@@ -135,6 +135,7 @@ class OpenBody:
             started = self._open.pop()
         except IndexError:
             return
+        started.endpoint.ended_s = monotonic_ns() / 1e9
         started.endpoint.in_flight -= 1
         started.service.in_flight -= 1
         if self._outcome is not None:

@@ -2,7 +2,8 @@
 
 Servers close idle connections, and balancing leaves connections idle that one address would keep
 busy. If a service has several instances, a call that cannot be retried therefore does not use a
-connection whose latest response began more than ``FRESH_S`` ago.
+connection whose latest response began more than ``FRESH_S`` ago, unless the instance has kept a
+connection open for longer.
 
 llama.cpp's server closes the connection just after each stream, without ``Connection: close``. A
 request that is sent in that moment is lost, and a POST cannot be retried, because the client cannot
@@ -16,16 +17,19 @@ follows any chunked response, its connections are closed after such responses.
 import time
 from collections.abc import Callable, Iterator
 from functools import lru_cache
+from math import floor
 from time import monotonic
 from typing import Final
 
+from waypost._balance import TrackedEndpoint
 from waypost.integrations._outbound import any_loop
 
-FRESH_S: Final = 1.75
+_MARGIN_S: Final = 0.25
+"""The time that is allowed for a round trip."""
+FRESH_S: Final = 2 - _MARGIN_S
 """How long after a response a connection is safe from the server's keep-alive timeout.
 
-gunicorn's 2 seconds are the shortest common timeout, and the difference allows for a round trip.
-A shorter time would cost handshakes: at 5 calls per second over three instances, 4% come later.
+gunicorn's 2 seconds are the shortest common timeout.
 """
 WATCH_S: Final = 0.05
 """How long a connection must stay open after a stream to show that reuse is safe.
@@ -43,6 +47,19 @@ _DISTRUST_S: Final = 60.0
 The verdict expires because an idle timeout or a restart also closes a connection.
 """
 _EVENT_STREAMS: Final = ("text/event-stream", "application/x-ndjson", "application/jsonl")
+
+
+def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[[], bool]) -> bool:
+    """Return True if the server may be closing an idle connection. Learn from one that is open."""
+    now_s = monotonic()
+    if now_s - responded_s <= max(FRESH_S, endpoint.keep_alive_s - _MARGIN_S):
+        return False
+    # The server's timer starts at the end of the body. Another call may not have recorded that yet.
+    if endpoint.in_flight == 1 and is_open():
+        idle_s = now_s - max(responded_s, endpoint.ended_s)
+        # Timeouts are whole seconds, and gunicorn applies them up to a second late.
+        endpoint.keep_alive_s = max(endpoint.keep_alive_s, floor(idle_s - _MARGIN_S))
+    return True
 
 
 class Reuse:

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from urllib3 import Timeout, exceptions
 from urllib3.connection import HTTPConnection
 
-from waypost._balance import Outcome
+from waypost._balance import Outcome, TrackedEndpoint
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import urllib3_body
@@ -19,7 +19,6 @@ from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
 from waypost.integrations._outbound.urllib3_connections import attempt, is_unsent, mark_unsent
-from waypost.model import Instance
 
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
 _R = TypeVar("_R")
@@ -95,13 +94,14 @@ class Urllib3Call(SyncCall[_R]):
     def follow(self, response: _R, body: OpenBody) -> None:
         urllib3_body.follow(self.raw(response), body)
 
-    def prepare(self, instance: Instance, given: Any, limit_s: float) -> Any:
+    def prepare(self, endpoint: TrackedEndpoint, given: Any, limit_s: float) -> Any:
         """Pass an attempt's settings to its connection, and return its timeout.
 
         ``given`` is a number, None, a (connect, read) pair or a ``Timeout``.
         """
+        instance = endpoint.record.instance
         target = target_of(instance.service, instance.host, instance.port)
-        attempt.set((id(self), self.connect_s, target, self.idle_max_s))
+        attempt.set((id(self), self.connect_s, target, endpoint if self.checks_age else None))
         if limit_s == inf:
             return given
         total = None

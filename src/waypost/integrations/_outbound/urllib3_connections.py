@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 import urllib3
 from urllib3 import Timeout, connection, connectionpool
 
+from waypost._balance import TrackedEndpoint
 from waypost._protocol.destinations import Destination
 from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.balanced_call import shorter
-from waypost.integrations._outbound.reuse import reuse_of
+from waypost.integrations._outbound.reuse import is_too_old, reuse_of
 from waypost.integrations._outbound.sync_call import (
     SENT_AT_ONCE_BYTES,
     current_side,
@@ -29,10 +30,10 @@ from waypost.integrations._outbound.sync_call import (
 )
 from waypost.integrations._outbound.urllib3_internals import RedirectedPool, use_pools
 
-attempt: Final = ContextVar[tuple[int, float, str, float]](
-    "waypost_attempt", default=(0, inf, "", inf)
+attempt: Final = ContextVar[tuple[int, float, str, TrackedEndpoint | None]](
+    "waypost_attempt", default=(0, inf, "", None)
 )
-"""The id of the current call, the time limit for its connection, its target and ``idle_max_s``.
+"""The current call's id, connect limit and target, and its instance if it has ``checks_age``.
 
 The limit includes the TLS handshake. urllib3's connect timeout also applies while the request body
 is sent, so it cannot be shortened.
@@ -123,16 +124,17 @@ class _InstanceConnection(_Base):
     @property
     def is_connected(self) -> bool:
         """Whether the connection can be reused. The pool checks this before each request."""
-        if monotonic() - self._responded_s > attempt.get()[3]:
+        endpoint = attempt.get()[3]
+        if endpoint and is_too_old(endpoint, self._responded_s, self._is_open):
             return False
         if self._chunked_type is not None and self.sock is not None:
             reuse = reuse_of(*self.address)
-            if not reuse.allows(self._chunked_type, self._is_closed_by_server):
+            if not reuse.allows(self._chunked_type, lambda: not self._is_open()):
                 return False
         return super().is_connected
 
-    def _is_closed_by_server(self) -> bool:
-        return not super().is_connected
+    def _is_open(self) -> bool:
+        return super().is_connected
 
 
 class _Reader(io.RawIOBase):

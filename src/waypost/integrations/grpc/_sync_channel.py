@@ -47,8 +47,8 @@ def channel(
         name: The service name.
         balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
             registry in ``$WAYPOST``.
-        credentials: TLS credentials. Server certificates are verified against ``name``. With None,
-            only the instances that declare TLS are called with TLS.
+        credentials: TLS credentials. A certificate must be for the instance's DNS name, or else for
+            ``name``. With None, only the instances that declare TLS are called with TLS.
         options: gRPC channel options as key-value pairs, applied to the connection to each
             instance.
         compression: The default compression for calls on this channel.
