@@ -2,13 +2,9 @@
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Final
 
 from waypost.errors import with_cause
 from waypost.model import Record, ServiceName, is_drained
-
-WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
-"""The ``why`` of a suspect instance that the consumer no longer calls."""
 
 
 def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0) -> str:
@@ -38,7 +34,7 @@ def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0)
     reason = f" {with_cause(example, worst.why)}" if worst.why else ""
     fix = (
         "Check that its provider is running and can reach the registry."
-        if worst.why == WHY_DROPPED
+        if worst.suspect
         else "Fix the failing health checks, or wait for an instance to recover."
     )
     return f"No instance of {service} is healthy ({counts}).{reason} {fix}"

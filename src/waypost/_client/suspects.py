@@ -19,7 +19,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._balance.refusal import WHY_DROPPED
 from waypost._client.host_names import HostNames, connect_to_any
 from waypost._client.view import View
 from waypost._protocol.unconfirmed import is_unconfirmed
@@ -33,6 +32,7 @@ TIMEOUT_S: Final = 2.0
 """The timeout of a connection test. It allows TCP to retransmit one lost packet."""
 PROBED_MAX: Final = 16
 """How many instances are tested at a time. The limit bounds the load on a large service."""
+WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
 MARGIN_MS: Final = 1_000
 """A failure this long before a silence counts too, as a consumer can notice a crash first."""
 SKIP_S: Final = 30.0

@@ -205,7 +205,8 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         )
         if manager.host_header and "host" not in map(str.lower, options["headers"]):
             headers = urllib3.HTTPHeaderDict(options["headers"], Host=manager.host_header)
-            options = options | {"headers": headers}
+            options = options.copy()
+            options["headers"] = headers
         timeout = self.prepare(endpoint, self._timeout, limit_s)
         response = pool.urlopen(
             self._method, self._url, retries=_NO_RETRY, timeout=timeout, **options
