@@ -19,9 +19,9 @@ import uvloop
 
 import waypost
 from waypost._client import channel
+from waypost._client.connect import connect_options  # Older builds have it only here.
 from waypost._client.connection import Connection, open_connection
 from waypost._client.core import open_core
-from waypost._client.options import connect_options
 from waypost._client.registry import core_of
 from waypost._client.thread import client_loop_of
 
