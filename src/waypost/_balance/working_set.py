@@ -1,12 +1,12 @@
 """The working set: the instances that one consumer currently calls, so that it reuses connections.
 
-A consumer keeps its instances in a random order, and calls the first few. The set has as many
-instances as the consumer's calls keep connected, or more if those calls would be a noticeable load
-for so few. From time to time, the first instance moves to the end of the order.
+A consumer keeps its instances in a random order, and calls the first few. The set grows with the
+average number of calls in flight. From time to time, the first instance moves to the end of the
+order.
 
-Only instances with the same share and weight can stand in for each other. Each such class has its
-own members, which receive the calls of the whole class. The working set therefore does not change
-the share of a zone, a weight or an instance in slow start.
+Only instances with the same share and weight can stand in for each other, and new instances only
+for new ones. Each such class has its own members, which receive the calls of the whole class. The
+working set therefore does not change the share of a zone, a weight or the new instances.
 
 Sources: Finagle's aperture, and gRPC's random subsetting (gRFC A68).
 """
@@ -40,6 +40,8 @@ _ROTATION_CALLS: Final = 96
 """The fewest calls between two rotations, so that 1% of the calls open a connection."""
 _ROTATION_NS: Final = 1_000_000_000
 """The shortest time between two rotations, which limits the unused connections that they leave."""
+_NEW_NS: Final = 60_000_000_000
+"""How long an instance counts as new. An operator who adds one watches it for about this long."""
 _OVERLOADED: Final = 0.1
 """The load weight at which another instance joins the set. Higher weights occur by chance."""
 _DELAYED: Final = 1.5
@@ -55,8 +57,9 @@ class WorkingSet:
     def __init__(self, random: Rng) -> None:
         self._random = random
         self._order: list[TrackedEndpoint] = []
-        self._classes: dict[float, list[TrackedEndpoint]] = {}
-        """The instances in their order, by the product of share and weight."""
+        self._classes: dict[tuple[float, bool], list[TrackedEndpoint]] = {}
+        """The instances in their order, by the product of share and weight, and by being new."""
+        self._new_until_ns: dict[TrackedEndpoint, int] = {}
         self._size = inf
         self.calls = 0
         """The number of calls since the last review. The policy counts them."""
@@ -76,6 +79,8 @@ class WorkingSet:
         for endpoint in endpoints:
             if endpoint not in known:
                 order.insert(int(self._random() * (len(order) + 1)), endpoint)
+                if self._reviewed_ns is not None:
+                    self._new_until_ns[endpoint] = self._reviewed_ns + _NEW_NS
         self._classify()
 
     def discard(self, endpoint: TrackedEndpoint) -> None:
@@ -84,18 +89,23 @@ class WorkingSet:
         for endpoints in (self._order, *classes.values()):
             with suppress(ValueError):
                 endpoints.remove(endpoint)
-        self._classes = {share: some for share, some in classes.items() if some}
+        self._classes = {key: some for key, some in classes.items() if some}
 
     def any_like(self, member: TrackedEndpoint) -> TrackedEndpoint:
         """Return a random instance of a member's class. This method needs no lock."""
-        alike = self._classes.get(member.share * member.weight) or [member]
+        alike = self._classes.get((member.share * member.weight, member in self._new_until_ns)) or [
+            member
+        ]
         other = alike[int(self._random() * len(alike))]
         return other if self._random() < other.load_weight else member
 
     def _classify(self) -> None:
-        self._classes = {}
+        new_until_ns, self._new_until_ns, self._classes = self._new_until_ns, {}, {}
         for endpoint in self._order:
-            self._classes.setdefault(endpoint.share * endpoint.weight, []).append(endpoint)
+            if is_new := endpoint in new_until_ns and new_until_ns[endpoint] > self._rotated_ns:
+                self._new_until_ns[endpoint] = new_until_ns[endpoint]
+            key = endpoint.share * endpoint.weight, is_new
+            self._classes.setdefault(key, []).append(endpoint)
 
     def select(
         self,
@@ -104,8 +114,8 @@ class WorkingSet:
         shares: dict[TrackedEndpoint, float] = {}
         overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
         # All shares can be 0 in a group that is no longer in use.
-        total = sum(share * len(endpoints) for share, endpoints in self._classes.items()) or 1
-        for share, endpoints in self._classes.items():
+        total = sum(share * len(endpoints) for (share, _), endpoints in self._classes.items()) or 1
+        for (share, _), endpoints in self._classes.items():
             count = _count_members(endpoints, self._size * (share * len(endpoints) / total))
             members = endpoints[:count]
             shares |= dict.fromkeys(members, share * len(endpoints) / count)
@@ -151,11 +161,11 @@ class WorkingSet:
 
     def _needed_size(self, usual_ns: float) -> float:
         in_flight = usual_ns / self._interval_ns
-        size = min(_REUSE_NS / self._interval_ns, _SIZE_PER_CALL * max(in_flight, 1))
-        if self._delayed < 0.5:  # Most handshakes cost little time, so an even load comes first.
-            size = max(size, _SIZE_PER_CALL * in_flight)
-            if max(size, 1) * self._interval_ns > _KEEP_ALIVE_NS:
-                return inf  # The connections would expire anyway.
+        size = _SIZE_PER_CALL * in_flight
+        if self._delayed > 0.5:  # Most handshakes are slow, so reuse comes before an even load.
+            size = min(size, _REUSE_NS / self._interval_ns)
+        elif max(size, 1) * self._interval_ns > _KEEP_ALIVE_NS:
+            return inf  # The connections would expire anyway.
         return round(min(size, _IDLE_MAX + 2 * in_flight))
 
 

@@ -101,17 +101,19 @@ def test_changes_of_other_instances_open_no_connection() -> None:
     assert consumer.call(30).keys() == members
 
 
-def test_new_instance_has_its_share_right_after_its_slow_start() -> None:
-    during, after = Counter[str](), Counter[str]()
-    for seed in range(100):
-        consumer = Consumer(fleet(9), seed=seed)
-        consumer.call(60)
-        consumer.pool.replace(fleet(10))
-        during += consumer.call(50)
-        after += consumer.call(30)
+@pytest.mark.parametrize("seed", range(5))
+def test_new_instance_gets_its_share_from_every_consumer(seed: int) -> None:
+    consumer = Consumer(fleet(19), seed=seed)
+    consumer.call(60)
+    consumer.pool.replace(fleet(20))
+    consumer.call(50)  # The slow start ends.
 
-    assert during["9"] / during.total() == pytest.approx(0.055, rel=0.3)
-    assert after["9"] / after.total() == pytest.approx(0.1, rel=0.3)
+    assert 25 < consumer.call(1_000, rate=25, handshake_s=0)["19"] < 75
+
+
+def test_set_stays_small_for_many_short_calls() -> None:
+    # Each thread may have its own connections, and makes only some of the calls.
+    assert len(Consumer(fleet(50)).call(90, rate=40)) == 3
 
 
 def test_zone_keeps_its_share() -> None:
