@@ -110,6 +110,7 @@ _HOMES = {
     "CallRequest": "waypost.integrations._outbound.call_request",
     "CallReport": "waypost.integrations._outbound.call_report",
     "explain": "waypost.integrations._outbound.call_report",
+    "instrument": "waypost.integrations._instrument",
     "Cause": "waypost.model",
     "Change": "waypost.model",
     "ChangeKind": "waypost.model",
