@@ -2,9 +2,9 @@
 
 The first of these sources decides the lane of a call:
 
-1. The call's own ``baggage`` header.
-2. A ``lane`` block, or the request or task that a hook is serving.
-3. The baggage in OpenTelemetry's context.
+1. A ``lane`` block.
+2. The call's own ``baggage`` header.
+3. The request or task that a hook is serving, or else the baggage in OpenTelemetry's context.
 4. ``$WAYPOST_LANE``.
 
 A hook must override the lane even for an unmarked request, because a server may start a request
@@ -16,15 +16,20 @@ import sys
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from waypost._protocol.baggage import LANE_KEY, lane_in, with_lane
 from waypost.errors import Invalid
 from waypost.model import lane_name, split_lane, validate_lane, validate_service
 
+
+class _Block(NamedTuple):
+    lane: str
+
+
 LANE_VARIABLE: Final = "WAYPOST_LANE"
-context_lane: Final = ContextVar[str | None]("waypost_lane", default=None)
-"""The lane of the current block or request. With None, the later sources decide."""
+context_lane: Final = ContextVar[_Block | str | None]("waypost_lane", default=None)
+"""The current ``lane`` block, or the mark of the current request, which is "" if it has none."""
 _OTEL_BAGGAGE: Final = "opentelemetry.baggage"
 _T = TypeVar("_T")
 
@@ -35,7 +40,8 @@ def lane(name: str) -> Generator[None]:
 
     A marked call goes to the service's instances in the lane, or to its ordinary instances if the
     lane has none. Asyncio tasks and ``asyncio.to_thread`` inherit the lane. For a plain thread or
-    an executor, pass ``current_lane()`` to a ``lane`` block in that thread.
+    an executor, pass ``current_lane()`` to a ``lane`` block in that thread. The block replaces
+    any mark in a call's own ``baggage`` header.
 
     Args:
         name: The lane, such as "fix-42", or "" to make unmarked calls.
@@ -46,7 +52,7 @@ def lane(name: str) -> Generator[None]:
     Raises:
         Invalid: The name is not a DNS label.
     """
-    token = context_lane.set(name and validate_lane(name))
+    token = context_lane.set(_Block(name and validate_lane(name)))
     try:
         yield
     finally:
@@ -77,9 +83,14 @@ def own_lane() -> str:
 
 def lane_or(default: str) -> str:
     """Return the lane of the current context, or ``default`` if the context names none."""
-    if (name := context_lane.get()) is not None:
-        return name
-    return (_traced_lane() if _OTEL_BAGGAGE in sys.modules else "") or default
+    if (current := context_lane.get()) is None:
+        return (_traced_lane() if _OTEL_BAGGAGE in sys.modules else "") or default
+    return current.lane if isinstance(current, _Block) else current or default
+
+
+def may_inherit_lane() -> bool:
+    """Return False if an unmarked request can save the cost of a ``LaneScope``."""
+    return context_lane.get() is not None or _OTEL_BAGGAGE in sys.modules
 
 
 def name_in_lane(service: str, name: str | None = None) -> str:
@@ -102,7 +113,7 @@ class LaneScope:
     __slots__ = ("_lane", "_token")
 
     def __init__(self, name: str) -> None:
-        self._lane = name or None
+        self._lane: _Block | str | None = name
 
     def __enter__(self) -> None:
         self._token = context_lane.set(self._lane)
@@ -124,7 +135,7 @@ class LaneScope:
             yield item
 
 
-def _reset(token: Token[str | None]) -> None:
+def _reset(token: Token[_Block | str | None]) -> None:
     try:  # noqa: SIM105 - every request runs this code, and ``suppress`` is slower
         context_lane.reset(token)
     except ValueError:  # The garbage collector is closing a generator from another context.
@@ -159,16 +170,18 @@ class Mark:
 
 def mark_of(baggage: str, default: str) -> Mark | None:
     """Return the mark of a call that has this header, or None if the call needs no change."""
-    name = context_lane.get()
+    current = context_lane.get()
     traced = _traced_lane() if _OTEL_BAGGAGE in sys.modules else ""
-    if not (baggage or name or traced or default):
+    if not (baggage or current or traced or default):
         return None
     given = lane_in(baggage)
-    if given and given != traced:  # Otherwise, OpenTelemetry may have written the header.
+    if isinstance(current, _Block):
+        name = current.lane
+    elif given and given != traced:  # Otherwise, OpenTelemetry may have written the header.
         name = given
-    elif name is None:
-        name = traced or default
-    return Mark(name, baggage) if name or traced else None
+    else:
+        name = (traced if current is None else current) or default
+    return Mark(name, baggage) if name or given or traced else None
 
 
 def _otel_baggage() -> Any:

@@ -76,7 +76,7 @@ def serve_in_lane(app: Any, lane: str) -> None:
         if task.app is app and not request.is_eager:  # An eager task has its caller's lane.
             headers: dict[str, Any] = request.headers or {}
             baggage = headers.get(BAGGAGE_HEADER) or request.get(BAGGAGE_HEADER)
-            context_lane.set(lane_in(str(baggage)) or lane or None)
+            context_lane.set(lane_in(str(baggage)) or lane)
 
     def finished(task: Any, **_: object) -> None:
         if task.app is app and not task.request.is_eager:

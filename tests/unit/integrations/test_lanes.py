@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -21,8 +22,10 @@ from tests.support.lanes import allow_lanes
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
 from tests.unit.integrations.test_splits import ADAPTERS, IDS, orders
-from waypost._client.lanes import mark_of
+from waypost._client.lanes import LaneScope, mark_of
 from waypost._protocol.baggage import lane_in, with_lane
+from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
 from waypost.integrations._outbound import route
 from waypost.testing._registry import TemporaryRegistry
 
@@ -74,9 +77,14 @@ def test_nearest_source_decides_the_lane(monkeypatch: pytest.MonkeyPatch) -> Non
     assert waypost.current_lane() == "process"
     with traced("traced"):
         assert waypost.current_lane() == "traced"
+        with LaneScope("request"):
+            assert mark_of("waypost-lane=header", "").lane == "header"
+        with LaneScope(""):
+            assert waypost.current_lane() == "process"
+            assert mark_of("waypost-lane=traced,a=b", "").baggage == "a=b"
         with waypost.lane("block"):
             assert waypost.current_lane() == "block"
-            assert mark_of("waypost-lane=header", "").lane == "header"
+            assert mark_of("waypost-lane=header", "").lane == "block"
             assert mark_of("waypost-lane=traced,a=b", "").baggage == "waypost-lane=block,a=b"
             with ThreadPoolExecutor() as threads:
                 assert threads.submit(waypost.current_lane).result() == "process"
@@ -87,13 +95,34 @@ def test_nearest_source_decides_the_lane(monkeypatch: pytest.MonkeyPatch) -> Non
         waypost.current_lane()
 
 
+async def test_unmarked_request_ignores_inherited_baggage() -> None:
+    seen: list[str] = []
+
+    async def asgi(*_: Any) -> None:
+        seen.append(waypost.current_lane())
+
+    def wsgi(*_: Any) -> Iterator[bytes]:
+        seen.append(waypost.current_lane())
+        yield b""
+
+    with traced("previous"):
+        app = MeasuredAsgi(asgi, "orders", LoadMeter(), lambda: None)
+        for kind in ("http", "websocket"):
+            await app({"type": kind, "path": "/"}, None, None)
+        list(MeasuredWsgi(wsgi, "orders", LoadMeter())({}, print))
+
+    assert seen == ["", "", ""]
+
+
 @pytest.mark.parametrize("name", ADAPTERS)
 async def test_every_attempt_stays_in_its_lane(name: str, registry: waypost.Registry) -> None:
     async with orders(name, registry, LANES) as (send, faults):
         faults += ["500", "500"]
         assert set(await send({"baggage": "user=7,waypost-lane=a"})) == LANE_A
+        with waypost.lane(""):
+            assert set(await send({"baggage": "waypost-lane=a"})) <= ORDINARY
         with waypost.lane("b"):
-            assert set(await send()) == LANE_B
+            assert set(await send({"baggage": "waypost-lane=a"})) == LANE_B
             faults.append("500")
             with pytest.raises((grpc.RpcError, OSError)) if name in RAISING else nullcontext():
                 assert set(await send()) == LANE_B

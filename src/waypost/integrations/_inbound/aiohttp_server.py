@@ -43,7 +43,7 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
                 return await _reject(request, target)
         lane = lane_in(",".join(request.headers.getall(BAGGAGE_HEADER, ()))) or meter.lane
         # The lane lasts as long as the request's task, which writes the body after this function.
-        context_lane.set(lane or None)
+        context_lane.set(lane)
         kind = kind_of(request.path, request.headers.get, lane)
         measured = running[id(request.writer)] = MeasuredRequest(meter, kind)
         try:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from waypost._client.host_names import is_ip_address
-from waypost._client.lanes import LaneScope, context_lane
+from waypost._client.lanes import LaneScope, may_inherit_lane
 from waypost._protocol import health_checks
 from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.readiness import PROBE_PATH
@@ -124,7 +124,7 @@ class MeasuredWsgi(_MeasuredApp):
             environ.get("PATH_INFO", ""), lambda name: environ.get(_wsgi_key(name)), lane
         )
         response = _MeasuredResponse(MeasuredRequest(self._meter, kind), environ, start_response)
-        if not lane and context_lane.get() is None:
+        if not (lane or may_inherit_lane()):
             return response.run(self._app)
         with (scope := LaneScope(lane)):
             body = response.run(self._app)
@@ -350,7 +350,7 @@ class MeasuredAsgi(_MeasuredApp):
             status, headers, text = readiness_response()
             return _respond(send, "http", status.value, headers, text)
         request = self._request(scope, receive, send, kind)
-        return _in_lane(lane, request) if lane or context_lane.get() is not None else request
+        return _in_lane(lane, request) if lane or may_inherit_lane() else request
 
     async def _request(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
         request = MeasuredRequest(self._meter, kind)
