@@ -45,8 +45,9 @@ def connect(
         timeout: The time limit for a request, including retries, in seconds.
         connect_timeout: The time limit for connecting to one address, in seconds.
         cache_dir: The directory that stores the last known instances of each service, for use while
-            the registry is unreachable. "auto" uses ``waypost`` under ``$XDG_CACHE_HOME`` or
-            ``~/.cache``. None disables the disk cache.
+            the registry is unreachable. "auto" uses ``waypost`` under ``$XDG_CACHE_HOME``,
+            ``$CACHE_DIRECTORY`` or ``~/.cache``, or else a private temporary directory.
+            None disables the disk cache.
         report_traffic: Whether to report the counts, errors and latencies of calls to the registry.
             Defaults to True, unless ``$WAYPOST_REPORT_TRAFFIC`` is "0", "false", "no" or "off".
 

@@ -4,7 +4,8 @@ The in-memory cache serves this process, and the disk cache serves processes tha
 outage. There is one file per registry and service, which is replaced atomically. A service is
 written as soon as it is first loaded, because the process may exit without closing its client.
 Later changes are written at most once per second. Files are not synced, because losing the cache is
-harmless. Their number and size are limited, and the oldest files are removed first.
+harmless. Their number and size are limited, and the oldest files are removed first. Lanes come and
+go, so each limit on a number applies to them separately, and they never displace a service.
 
 An entry is never replaced by an older one, even if another process wrote it (see ``is_older``).
 
@@ -16,6 +17,8 @@ import asyncio
 import contextlib
 import logging
 import os
+import stat
+import sys
 import time
 import zlib
 from collections.abc import Callable, Generator, Iterable
@@ -37,6 +40,7 @@ from waypost.model import (
     Revision,
     ServiceName,
     Source,
+    is_lane,
     is_resolvable,
 )
 
@@ -91,6 +95,8 @@ LOCK_WAIT_S: Final = 0.5
 Writing takes milliseconds. The limit prevents a suspended process from blocking this one.
 """
 _CHECKSUM_BYTES: Final = 4
+_SUFFIXES: Final = (".msgpack", ".lane")
+"""The file suffixes of a service and of a lane."""
 
 
 class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -185,15 +191,34 @@ _decode = msgspec.msgpack.Decoder(CachedService).decode
 
 
 def directory_default() -> Path | None:
-    """Return the default cache directory, per the XDG Base Directory Specification.
+    """Return the default cache directory, per the XDG Base Directory Specification and systemd."""
+    of_unit = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
+    for base in map(Path, (os.environ.get("XDG_CACHE_HOME", ""), of_unit)):
+        if base.is_absolute():
+            return base / "waypost"
+    with contextlib.suppress(RuntimeError, OSError):  # A container's user may have no home.
+        directory = Path.home() / ".cache" / "waypost"
+        existing = next(filter(Path.exists, (directory, *directory.parents)), directory)
+        if os.access(existing, os.W_OK | os.X_OK):
+            return directory
+    return _temporary_directory()
 
-    Return None if the user has no home directory, as can happen with a container's user id.
-    """
-    base = Path(os.environ.get("XDG_CACHE_HOME", ""))
+
+def _temporary_directory() -> Path | None:
+    """Return the directory for a user without a home. Another user may have taken its name."""
+    base = Path(os.environ.get("TMPDIR") or "/tmp")
+    return None if sys.platform == "win32" else base / f"waypost-{os.geteuid()}"
+
+
+def _claim(directory: Path) -> bool:
+    """Create a directory if necessary, and return True if only this user has access to it."""
     try:
-        return (base if base.is_absolute() else Path.home() / ".cache") / "waypost"
-    except RuntimeError:
-        return None
+        directory.mkdir(mode=0o700, exist_ok=True)
+        status = directory.lstat()
+    except OSError:
+        return False
+    is_own = sys.platform != "win32" and status.st_uid == os.geteuid()
+    return is_own and stat.S_ISDIR(status.st_mode) and not status.st_mode & 0o077
 
 
 class ServiceCache:
@@ -209,13 +234,17 @@ class ServiceCache:
         """
         self._directory = directory
         self._registry = registry
-        self.names = RememberedNames(directory and self._path("").with_suffix(".names"))
-        self._remembered: dict[ServiceName, CachedService] = {}
+        self._is_temporary = directory is not None and directory == _temporary_directory()
+        self._is_refused = False
+        has_files = directory is not None and self._is_safe(directory)
+        self.names = RememberedNames(self._path("").with_suffix(".names") if has_files else None)
+        self._remembered: tuple[dict[ServiceName, CachedService], ...] = {}, {}
+        """The entries of services and those of lanes, indexed by ``is_lane``."""
         self._static: dict[ServiceName, CachedService] = {}
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._writing: asyncio.Future[None] | None = None
-        self._flushed: set[ServiceName] = set()
+        self._flushed: tuple[set[ServiceName], ...] = set(), set()
         self._has_complained = False
 
     def known(
@@ -232,23 +261,25 @@ class ServiceCache:
 
     def remember(self, entry: CachedService) -> None:
         """Store an entry in memory and schedule writing it, unless a newer entry is in memory."""
-        known = _successor(self._remembered.get(entry.service), entry)
+        remembered = self._remembered[is_lane(entry.service)]
+        known = _successor(remembered.get(entry.service), entry)
         if known is None:
             return
-        self._remembered.pop(known.service, None)
-        self._remembered[known.service] = known
-        while len(self._remembered) > REMEMBERED_MAX:
-            del self._remembered[next(iter(self._remembered))]
+        remembered.pop(known.service, None)
+        remembered[known.service] = known
+        while len(remembered) > REMEMBERED_MAX:
+            del remembered[next(iter(remembered))]
         self.write_later(known.service, lambda: known)
 
     def forget_revisions(self) -> None:
         """Order the entries in memory by time, because the registry has lost their revisions."""
-        for service, known in self._remembered.items():
-            self._remembered[service] = msgspec.structs.replace(known, revision=0)
+        for remembered in self._remembered:
+            for service, known in remembered.items():
+                remembered[service] = msgspec.structs.replace(known, revision=0)
 
     def remembers(self, service: ServiceName) -> bool:
         """Return True if the service has an entry in memory."""
-        return service in self._remembered
+        return service in self._remembered[is_lane(service)]
 
     def preload(self, instances: Iterable[Instance]) -> None:
         """Replace the static instances, which are healthy, and are never written to disk."""
@@ -271,7 +302,7 @@ class ServiceCache:
 
     def recall(self, service: ServiceName) -> tuple[CachedService, Source] | None:
         """Return the cached entry of a service and its source, or None if there is no entry."""
-        if known := self._static.get(service) or self._remembered.get(service):
+        if known := self._static.get(service) or self._remembered[is_lane(service)].get(service):
             return known, "cache"
         known = self._read(service)
         return None if known is None else (known, "disk")
@@ -295,13 +326,10 @@ class ServiceCache:
 
     async def flush_once(self, service: ServiceName) -> None:
         """Write a service's first entry now, and wait up to ``FLUSH_S`` for the write."""
-        if (
-            service in self._flushed
-            or service not in self._due
-            or len(self._flushed) >= FLUSHED_MAX
-        ):
+        flushed = self._flushed[is_lane(service)]
+        if service in flushed or service not in self._due or len(flushed) >= FLUSHED_MAX:
             return
-        self._flushed.add(service)
+        flushed.add(service)
         # Python raises RuntimeError for a new thread during shutdown. ``close`` writes the entry.
         with contextlib.suppress(TimeoutError, RuntimeError):
             async with asyncio.timeout(FLUSH_S):
@@ -342,10 +370,18 @@ class ServiceCache:
         assert self._directory is not None
         key = f"{FORMAT}\n{self._registry}\n{service}"
         name = blake2b(key.encode(), digest_size=16).hexdigest()
-        return self._directory / f"{name}.msgpack"
+        return self._directory / (name + _SUFFIXES[is_lane(service)])
+
+    def _is_safe(self, directory: Path) -> bool:
+        """Return False if another user could supply the files.
+
+        Every use repeats the check, because the system deletes old temporary directories.
+        """
+        self._is_refused |= self._is_temporary and not _claim(directory)
+        return not self._is_refused
 
     def _read(self, service: ServiceName) -> CachedService | None:
-        if self._directory is None:
+        if self._directory is None or not self._is_safe(self._directory):
             return None
         path = self._path(service)
         try:
@@ -366,13 +402,20 @@ class ServiceCache:
     def _write(self, entries: list[CachedService]) -> None:
         if self._directory is None or not entries:
             return
+        if not self._is_safe(self._directory):
+            self._complain(
+                f"Cannot write the service cache, because {self._directory} is not a private "
+                "directory of this user. Set $XDG_CACHE_HOME to a writable directory."
+            )
+            return
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             with _locked(self._directory):
                 self.names.write()
                 for known in entries:
                     self._write_one(known)
-            self._prune()
+            for suffix in _SUFFIXES:
+                self._prune(suffix)
         except OSError as error:
             self._complain(f"Cannot write the service cache to {self._directory}: {error}")
 
@@ -404,9 +447,9 @@ class ServiceCache:
             self._complain(f"Cannot write the cache file {path}: {error}")
             beside.unlink(missing_ok=True)
 
-    def _prune(self) -> None:
+    def _prune(self, suffix: str) -> None:
         assert self._directory is not None
-        files = list(self._directory.glob("*.msgpack"))
+        files = list(self._directory.glob(f"*{suffix}"))
         if len(files) <= FILES_MAX:
             return
         by_age = sorted(files, key=_modified_at)

@@ -159,12 +159,58 @@ async def test_rapid_changes_cause_one_write(
     assert len(entries) == 1
 
 
-def test_default_directory_follows_xdg_cache_home(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_directory_follows_xdg_cache_home(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("CACHE_DIRECTORY", raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", "/var/cache/me")
     assert directory_default() == Path("/var/cache/me/waypost")
     for no_path in ("", "relative"):
         monkeypatch.setenv("XDG_CACHE_HOME", no_path)
         assert directory_default() == Path.home() / ".cache" / "waypost"
+    monkeypatch.setenv("CACHE_DIRECTORY", "/var/cache/orders:/var/cache/more")
+    assert directory_default() == Path("/var/cache/orders/waypost")
+
+
+@pytest.mark.parametrize("fault", ["mode", "link", "owner"])
+async def test_user_without_home_uses_only_a_private_directory(
+    fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("XDG_CACHE_HOME", "CACHE_DIRECTORY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("HOME", os.devnull)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    directory = directory_default()
+    assert directory is not None
+    await write_cache(directory, "orders")
+    cache = ServiceCache(directory, "r:1")
+    assert cache.recall("orders")
+
+    if fault == "mode":
+        directory.chmod(0o777)
+    elif fault == "link":
+        directory.symlink_to(directory.rename(tmp_path / "other"))
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+
+    assert cache.recall("orders") is None
+    cache.remember(cache.known("billing", "c1", 1, []))
+    await cache.close()
+    assert len(list(directory.iterdir())) == 1
+
+
+async def test_lanes_displace_no_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service_cache, "FILES_MAX", 2)
+    monkeypatch.setattr(service_cache, "REMEMBERED_MAX", 2)
+    cache = ServiceCache(tmp_path, "r:1")
+    for service in ("orders", "orders~a", "orders~b", "orders~c"):
+        cache.remember(cache.known(service, "c1", 1, []))
+    await cache.close()
+
+    assert cache.remembers("orders")
+    assert ServiceCache(tmp_path, "r:1").recall("orders")
+    assert len(list(tmp_path.iterdir())) == 3
 
 
 async def fill_cache(directory: Path, port: int = 0) -> str:
