@@ -77,8 +77,7 @@ class ServicePool:
     """A load balancer over the instances of one service. ``waypost.balance.Pool`` shows its use.
 
     ``pick`` may run concurrently with ``replace``, and sees either the old or the new instances. If
-    several threads share a pool, ``replace``, ``postpone``, ``start``, ``finish`` and ``abandon``
-    need a common lock.
+    several threads share a pool, the methods that change it need a common lock.
 
     Attributes:
         endpoints: The pickable endpoints, sorted by id. An instance keeps the same endpoint
@@ -324,6 +323,10 @@ class ServicePool:
     def _end(self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome | None) -> None:
         endpoint.in_flight -= 1
         assert endpoint.in_flight >= 0, "Each call must be started once and ended once."
+        self.learn(endpoint, elapsed_ns, outcome)
+
+    def learn(self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome | None) -> None:
+        """Record an outcome, or None for an abandoned call, without changing ``in_flight``."""
         ok = None if outcome is None else outcome == "success"
         if outcome in ("client_error", "overloaded"):
             self._latency.hold(endpoint)

@@ -7,11 +7,10 @@ random, so that consumers that start together do not pick in lockstep.
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from itertools import cycle
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.policy import Rng
-from waypost._balance.weighted import rotation, slots_of
+from waypost._balance.weighted import cycle_from, rotation, slots_of
 
 
 class RoundRobin:
@@ -35,7 +34,7 @@ class RoundRobin:
             start = int(self._random() * len(endpoints))
         else:
             start = bisect_right(endpoints, self._last.id, key=lambda endpoint: endpoint.id)
-        self._next = cycle(endpoints[start:] + endpoints[:start]).__next__
+        self._next = cycle_from(endpoints, start)
 
     def pick(self) -> TrackedEndpoint:
         """Pick the next endpoint in the rotation."""

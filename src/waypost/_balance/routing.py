@@ -251,10 +251,10 @@ class Routing:
 
     def why_unused(self, endpoint: TrackedEndpoint) -> str:
         """Return the reason why a usable instance's version receives no calls, or ""."""
-        versions, version = self.versions, endpoint.instance.version
+        rule, versions, version = self._rule, self.versions, endpoint.instance.version
         if versions and version in versions.ejected:
             return endpoint.why
-        if self._rule is None or version in tiers_of(self._rule, [version, *self.groups])[0]:
+        if rule is None or version in tiers_of(rule, [version, *self.groups])[0]:
             return ""
-        is_rejected = version in self._rule.rejected
+        is_rejected = version in rule.rejected
         return f"version {version!r} {'was rejected' if is_rejected else 'has no share'}"

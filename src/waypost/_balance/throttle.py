@@ -90,8 +90,8 @@ class RetryThrottle:
         if now_s > self._aged_s + _HALF_LIFE_S:
             self._age(now_s)
         endpoint.served_s = now_s
-        if endpoint.responses_owed:
-            endpoint.responses_owed -= 1
+        if owed := endpoint.responses_owed:  # Two threads must not take it below 0.
+            endpoint.responses_owed = owed - 1
         self._tokens += 1 / _RESPONSES_PER_FAILURE
         if endpoint is self._retried:
             self._tokens, self._retried = max(self._tokens, 1), None

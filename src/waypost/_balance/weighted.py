@@ -24,8 +24,9 @@ bound is from Tijdeman, The chairman assignment problem (Discrete Mathematics 32
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
-from itertools import accumulate, cycle
+from itertools import accumulate, count, repeat
 from math import gcd, lcm
+from operator import mod
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.policy import Rng
@@ -85,8 +86,13 @@ def rotation(
     ``at`` is the starting position, as a fraction of the schedule's length.
     """
     schedule = [endpoints[i] for i in lay_out(slots)]
-    start = int(at * len(schedule))
-    return cycle(schedule[start:] + schedule[:start]).__next__
+    return cycle_from(schedule, int(at * len(schedule)))
+
+
+def cycle_from(endpoints: Sequence[TrackedEndpoint], start: int) -> Callable[[], TrackedEndpoint]:
+    """Return a function that cycles through the endpoints, and that threads can share."""
+    # A shared ``itertools.cycle`` can crash a free-threaded CPython 3.14.
+    return map(list(endpoints).__getitem__, map(mod, count(start), repeat(len(endpoints)))).__next__
 
 
 def slots_of(weights: Sequence[float | None]) -> list[int]:
@@ -109,7 +115,7 @@ def slots_of(weights: Sequence[float | None]) -> list[int]:
 
 def lay_out(shares: Sequence[int]) -> list[int]:
     """Return a schedule in which each index i appears ``shares[i]`` times, evenly spaced."""
-    count = len(shares)
+    owners = len(shares)
     period = sum(shares)
     # Encode each pick's deadline and instance index as one integer. Integers compare faster than
     # tuples, and the lower index wins if two deadlines are equal.
@@ -117,13 +123,13 @@ def lay_out(shares: Sequence[int]) -> list[int]:
     for owner, share in enumerate(shares):
         for j in range(share):
             deadline = -(-(j + 1) * period // share)
-            opening[j * period // share].append(deadline * count + owner)
+            opening[j * period // share].append(deadline * owners + owner)
     ready: list[int] = []
     order: list[int] = []
     for step, jobs in enumerate(opening, start=1):
         for job in jobs:
             heappush(ready, job)
-        deadline, owner = divmod(heappop(ready), count)
+        deadline, owner = divmod(heappop(ready), owners)
         assert deadline >= step, "Every pick must be scheduled within its window."
         order.append(owner)
     return order

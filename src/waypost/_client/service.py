@@ -37,6 +37,7 @@ from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
+from waypost._protocol.counter_lock import counter_lock
 from waypost._protocol.offers import serving
 from waypost._protocol.queries import matching, select
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
@@ -354,8 +355,9 @@ class LiveService:
                 self._client_loop.soon(
                     partial(self.live_view.report_choice, self.pool.explain(endpoint))
                 )
-        endpoint.in_flight += 1  # This needs no lock, as CPython 3.10+ won't switch threads here.
-        self.in_flight += 1
+        with counter_lock:
+            endpoint.in_flight += 1
+            self.in_flight += 1
         started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance)
         if is_timed and (traffic := self.traffic) is not None:
             traffic.unanswered.add(started)
@@ -381,7 +383,7 @@ class LiveService:
     def count(
         self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None, status: str
     ) -> None:
-        """Count an attempt for the next traffic report. This method takes no lock.
+        """Count an attempt for the next traffic report. A finalizer may call this method.
 
         ``elapsed_ns`` is None if the duration says nothing about the instance. ``status`` is one of
         ``STATUSES``, or "" if the attempt has succeeded or was no longer needed.
@@ -396,22 +398,25 @@ class LiveService:
         else:
             bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
             if outcome is not None and not self.is_marked:
-                tally.calls[name, "answered"] += 1
+                with counter_lock:
+                    tally.calls[name, "answered"] += 1
         if SITE_KEY not in instance.meta:
             key = name, instance.id, instance.version, self.is_marked, status, bucket
             if started in tally.streams:
                 tally.end_stream(started, key, monotonic_ns())
             else:
-                tally.attempts[key] += 1
+                with counter_lock:
+                    tally.attempts[key] += 1
         if not traffic.is_scheduled:
             traffic.schedule()
         if self._reported_run != traffic.run:
             self._report_first_call(traffic, has_failed=bucket == FAILED)
 
     def count_failed_call(self, result: CallResult = "failed") -> None:
-        """Count a call that has failed for good. This method takes no lock."""
+        """Count a call that has failed for good. A finalizer may call this method."""
         if (traffic := self.traffic) is not None and self.is_ready and not self.is_marked:
-            traffic.tally.calls[self.live_view.service, result] += 1
+            with counter_lock:
+                traffic.tally.calls[self.live_view.service, result] += 1
             if not traffic.is_scheduled:
                 traffic.schedule()
             if self._reported_run != traffic.run:
@@ -463,6 +468,7 @@ class LiveService:
 
         ``has_response`` states that the instance has responded, although the call may have failed.
         """
+        started.stop()
         elapsed_ns, endpoint = self.learn(started, outcome), started.endpoint
         if endpoint.is_out and endpoint.record.suspect and not has_response:
             with suppress(Unavailable):  # The client may be closed.
@@ -478,24 +484,17 @@ class LiveService:
         ``outcome`` is None if the caller abandoned the call. ``elapsed_ns`` defaults to the time
         since the call began.
         """
-        endpoint = started.endpoint
         if elapsed_ns is None:
             elapsed_ns = self._clock_ns() - started.began_ns
         elapsed_ns = max(elapsed_ns, 0)  # A test may have replaced the clock during the call.
         with self._lock:
-            self.in_flight -= 1
-            if outcome is None:
-                self.pool.abandon(endpoint, elapsed_ns)
-            else:
-                self.pool.finish(endpoint, elapsed_ns, outcome)
+            self.pool.learn(started.endpoint, elapsed_ns, outcome)
         return elapsed_ns
 
     def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
         """Count a call, and stop tracking it without affecting the choice of instances."""
         self.count(started, None, self._clock_ns() - started.began_ns if is_timed else None, "")
-        with self._lock:
-            self.in_flight -= 1
-            self.pool.abandon(started.endpoint)
+        started.stop()
 
     def unsubscribe_if_idle(self, elapsed_s: float) -> bool:
         """Add to the idle time, and unsubscribe from the view if the limit is exceeded.
@@ -582,12 +581,18 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     instance: Instance
     """The instance as it was registered when the call began."""
 
+    def stop(self) -> None:
+        """Stop counting the call as in flight. A finalizer may call this method."""
+        with counter_lock:
+            self.endpoint.in_flight -= 1
+            self.service.in_flight -= 1
+
     def count_overdue(self) -> None:
         """Count the call as overdue for the next traffic report."""
         service, instance = self.service, self.instance
         if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
             key = service.name, instance.id, instance.version, service.is_marked, "", OVERDUE
-            traffic.tally.attempts[key] += 1
+            traffic.tally.count(key)
 
 
 class ServiceCall:

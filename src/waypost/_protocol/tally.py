@@ -1,7 +1,7 @@
 """Counts single attempts and calls, and turns them into traffic reports. All sources use it.
 
-Counting takes no lock, because it also runs in finalizers. CPython does not switch threads within
-``attempts[key] += 1``, so no attempt is lost when another thread replaces the dictionary.
+Any thread may count. If threads share a tally, a direct update of ``attempts`` or ``calls`` needs
+``counter_lock``.
 
 A stream counts when it ends, or as a success once it has been open for ``SERVED_S``. If it then
 breaks before ``STREAM_S``, its error replaces a success. A report cannot take back an earlier one,
@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Hashable
 from typing import Final, Literal
 
+from waypost._protocol.counter_lock import counter_lock
 from waypost._protocol.statuses import FAILURES
 from waypost._protocol.traffic import (
     ROWS_PER_REPORT_MAX,
@@ -70,6 +71,11 @@ class Tally:
         self._retracted: dict[_Row, tuple[int, int]] = {}
         """The successes that are still to be omitted, and the number of reports left for that."""
 
+    def count(self, key: AttemptKey, count: int = 1) -> None:
+        """Count attempts under a key."""
+        with counter_lock:
+            self.attempts[key] += count
+
     def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
         """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
         self.streams[stream] = now_ns
@@ -81,20 +87,21 @@ class Tally:
             is_served = now_ns - self.streams.get(stream, now_ns) >= SERVED_S * 1e9
             # ``pop`` is atomic, so either this thread or the one that ends the stream counts it.
             if is_served and (success := self.uncounted.pop(stream, None)):
-                self.attempts[success] += 1
+                self.count(success)
 
     def end_stream(self, stream: Hashable, key: AttemptKey, now_ns: int) -> None:
         """Count the end of an open stream, for which ``key`` has the status and the bucket."""
         age_ns = now_ns - self.streams.pop(stream)
         if (success := self.uncounted.pop(stream, None)) is not None:
-            self.attempts[key if is_early(age_ns) else success] += 1
+            self.count(key if is_early(age_ns) else success)
         elif key[-1] == FAILED and is_early(age_ns):
             self.revise(key[:4], key[4])
 
     def revise(self, row: _Row, failure: str, count: int = 1) -> None:
         """Count failures in place of successes that have already been counted."""
-        self.attempts[*row, failure, FAILED] += count
-        self.attempts[*row, "", RETRACTED] += count
+        with counter_lock:
+            self.attempts[*row, failure, FAILED] += count
+            self.attempts[*row, "", RETRACTED] += count
 
     def add(
         self,
@@ -108,7 +115,7 @@ class Tally:
     ) -> None:
         """Count attempts. ``status`` is one of ``STATUSES``, or "" for a success."""
         bucket = bucket_for(status, latency_ns)
-        self.attempts[service, instance_id, version, is_marked, status, bucket] += count
+        self.count((service, instance_id, version, is_marked, status, bucket), count)
 
     def take_reports(
         self, source: TrafficSource, consumer: str, period_ms: int
@@ -127,7 +134,8 @@ class Tally:
 
     def _take_rows(self) -> dict[_Row, Counts]:
         empty = defaultdict[AttemptKey, int](int)
-        attempts, self.attempts = self.attempts, empty
+        with counter_lock:
+            attempts, self.attempts = self.attempts, empty
         rows = defaultdict[_Row, Counts](Counts)
         for key, count in self._without_retracted(attempts.copy()).items():
             counts, (status, bucket) = rows[key[:4]], key[4:]
@@ -161,7 +169,8 @@ class Tally:
 
     def _take_calls(self) -> dict[ServiceName, CallCounts]:
         empty = defaultdict[tuple[ServiceName, CallResult], int](int)
-        calls, self.calls = self.calls, empty
+        with counter_lock:
+            calls, self.calls = self.calls, empty
         totals = defaultdict[ServiceName, CallCounts](CallCounts)
         for (service, result), count in list(calls.items()):
             if result == "answered":

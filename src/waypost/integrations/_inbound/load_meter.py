@@ -21,6 +21,7 @@ from time import monotonic_ns
 from typing import Final, Literal
 
 from waypost._client.traffic import TrafficReporter
+from waypost._protocol.counter_lock import counter_lock
 from waypost._protocol.statuses import CANCELED, FAILURES
 from waypost._protocol.tally import OVERDUE, AttemptKey, bucket_for
 from waypost._protocol.traffic import bucket_of
@@ -46,10 +47,7 @@ _Phase = Literal["open", "streaming", "unweighed", "ended"]
 
 
 class LoadMeter:
-    """The counters that the requests of one process update from any thread.
-
-    Like ``Tally``, it takes no lock. CPython switches threads only at calls and loops, and no
-    update contains one.
+    """The counters that the requests of one process update from any thread, with ``counter_lock``.
 
     Attributes:
         traffic: The reporter that counts the requests, or None while the process reports none.
@@ -87,14 +85,16 @@ class LoadMeter:
 
     def count_successes(self) -> None:
         """Move the latencies of the successful calls to the tally."""
-        latencies_ns, self.latencies_ns = self.latencies_ns, []
+        with counter_lock:  # Requests append without the lock, so the list must stay in place.
+            latencies_ns = self.latencies_ns[:]
+            del self.latencies_ns[: len(latencies_ns)]
         for bucket, count in Counter(map(bucket_of, latencies_ns)).items():
             self.count("call", "", bucket, count)
 
     def count(self, kind: RequestKind, status: str, bucket: int, count: int = 1) -> None:
         """Add requests to the next traffic report."""
         if (traffic := self.traffic) is not None:
-            traffic.tally.attempts[self.key(kind, status, bucket)] += count
+            traffic.tally.count(self.key(kind, status, bucket), count)
 
     def key(self, kind: RequestKind, status: str, bucket: int) -> AttemptKey:
         """Return the key under which the tally counts a request."""
@@ -105,10 +105,11 @@ class LoadMeter:
         if not self.has_requests and self._reported == (self.completed, self.failed):
             return None
         now_ns = monotonic_ns()
-        as_if_ended = self.open * now_ns
-        open_ns, self.open_ns = self.open_ns + as_if_ended, -as_if_ended
-        completed, failed = self.completed - self._reported[0], self.failed - self._reported[1]
-        self._reported = self.completed, self.failed
+        with counter_lock:
+            as_if_ended = self.open * now_ns
+            open_ns, self.open_ns = self.open_ns + as_if_ended, -as_if_ended
+            completed, failed = self.completed - self._reported[0], self.failed - self._reported[1]
+            self._reported = self.completed, self.failed
         # A stream may be a subscription that is idle for hours. The logarithm steers calls to
         # instances with fewer streams, but never cuts off an instance that has many.
         load, open_s = self.open + log1p(self.streams), max(0, open_ns) / 1e9
@@ -153,8 +154,9 @@ class MeasuredRequest:
             traffic.unanswered.add(self)
         self.phase: _Phase = "open" if is_load else "unweighed"
         if is_load:
-            meter.open += 1
-            meter.open_ns -= now_ns
+            with counter_lock:
+                meter.open += 1
+                meter.open_ns -= now_ns
 
     def respond(self, status: str, is_timed: bool = True) -> int:
         """Record the response, and return the time since the request began, in nanoseconds.
@@ -177,7 +179,8 @@ class MeasuredRequest:
         """Record that a chunk of the body is ready, and that more may follow."""
         if self.phase == "open":
             self.phase = "streaming"
-            self._meter.streams += 1
+            with counter_lock:
+                self._meter.streams += 1
             self._stop_clock(self._status)
             self._open_stream()
 
@@ -191,12 +194,13 @@ class MeasuredRequest:
 
     def _stop_clock(self, status: str) -> None:
         meter, now_ns = self._meter, monotonic_ns()
-        meter.open -= 1
-        meter.open_ns += now_ns
-        if not status:
-            meter.completed += 1
-        elif status in _FAULTS and self._kind != "marked":
-            meter.failed += 1
+        with counter_lock:
+            meter.open -= 1
+            meter.open_ns += now_ns
+            if not status:
+                meter.completed += 1
+            elif status in _FAULTS and self._kind != "marked":
+                meter.failed += 1
 
     def end(self, failure: str = "") -> None:
         """End the request with its response's status, or with one of ``STATUSES``.
@@ -208,8 +212,9 @@ class MeasuredRequest:
         if phase == "open":
             self._stop_clock(status)
         elif phase == "streaming":
-            meter.streams -= 1
-            meter.failed += failure in _FAULTS and self._kind != "marked"
+            with counter_lock:
+                meter.streams -= 1
+                meter.failed += failure in _FAULTS and self._kind != "marked"
         elif phase == "ended":
             return
         if self._traffic is None:

@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from waypost._protocol.counter_lock import counter_lock
 from waypost._protocol.mcp_a2a.mcp_messages import (
     EventParser,
     Handle,
@@ -143,7 +144,7 @@ class OpenWork(AppWrapper):
             if handle[0] in ("state", "task") and not message.ends_task:
                 self._used_s[handle] = monotonic()
         if len(self._used_s) > _ENTRIES_MAX:
-            del self._used_s[next(iter(self._used_s))]
+            self._used_s.pop(next(iter(self._used_s.copy())), None)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] != "http" or _is_endless(scope):
@@ -166,8 +167,10 @@ class OpenWork(AppWrapper):
                     self._note(data)
             await send(message)
 
-        self._running += 1
+        with counter_lock:
+            self._running += 1
         try:
             await self._app(scope, recorder, send_noted)
         finally:
-            self._running -= 1
+            with counter_lock:
+                self._running -= 1

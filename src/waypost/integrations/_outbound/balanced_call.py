@@ -356,10 +356,8 @@ class BalancedCall(ABC, Generic[_R]):
         ):
             self.end(started, outcome, label)
         else:  # This is an inlined ``LiveService.release``.
-            service = started.service
-            endpoint.in_flight -= 1
-            service.in_flight -= 1
-            service.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
+            started.stop()
+            started.service.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
         return None
 
     def after_error(self, started: StartedCall, error: BaseException) -> TrackedEndpoint | None:

@@ -3,7 +3,7 @@
 Invariants:
 
 - The attempt ends exactly once: when the body is complete, breaks, is closed or is dropped.
-- Ending it takes no lock and writes no log. The libraries close responses in finalizers, which can
+- Ending it neither locks the pool nor logs. The libraries close responses in finalizers, which can
   run in any thread, even in the middle of an update of the pool. The outcome is therefore queued,
   and the next call to the service passes it to the pool. The traffic report counts it at once.
 """
@@ -136,8 +136,7 @@ class OpenBody:
         except IndexError:
             return
         started.endpoint.ended_s = monotonic_ns() / 1e9
-        started.endpoint.in_flight -= 1
-        started.service.in_flight -= 1
+        started.stop()
         if self._outcome is not None:
             # The reported latency ends with the headers, unless the caller gave up on the body.
             latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns

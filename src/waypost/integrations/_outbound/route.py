@@ -119,8 +119,6 @@ class Route:
                 started, outcome, waited_ns = self.ended.popleft()
             except IndexError:  # Another thread has taken the last entry.
                 return
-            started.endpoint.in_flight += 1  # ``learn`` expects a call that is still in flight.
-            self.service.in_flight += 1
             self.service.learn(started, outcome, waited_ns)
 
     def note_time(self, elapsed_s: float) -> None:

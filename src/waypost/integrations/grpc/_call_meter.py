@@ -124,9 +124,10 @@ class CallMeter(LoadMeter):
 
     def _orca(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the ORCA trailers, which are recomputed at most once per second."""
-        if not self._trailers or monotonic() - self._before[0] >= 1:
+        before = self._before  # Another thread may replace it.
+        if not self._trailers or monotonic() - before[0] >= 1:
             now = monotonic(), process_time(), self.completed, self.failed
-            seconds, *grown = (new - old for new, old in zip(now, self._before, strict=True))
+            seconds, *grown = (new - old for new, old in zip(now, before, strict=True))
             cpu, responses, errors = (each / seconds for each in grown)
             calls = responses + errors
             text = f"TEXT cpu_utilization={cpu:.4f}, rps_fractional={calls:.2f}, eps={errors:.2f}"
