@@ -67,8 +67,10 @@ VARIABLES = {
     NOTIFY_VARIABLE: ("", "The `--notify-url` of `waypost rollout`, which may contain a secret."),
     "XDG_CACHE_HOME": (
         "systemd's `$CACHE_DIRECTORY`, or `~/.cache`",
-        "Clients keep the last known instances in the subdirectory `waypost`. Without a writable "
-        "home, they use `waypost-UID` in `$TMPDIR` or `/tmp`, if no other user has access to it.",
+        (
+            "Clients keep the last known instances in the subdirectory `waypost`. Without a writable "
+            "home, they use `waypost-UID` in `$TMPDIR` or `/tmp`, if no other user has access to it."
+        ),
     ),
 }
 """The default and meaning of each variable. A test checks that the package reads no others."""

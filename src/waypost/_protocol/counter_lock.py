@@ -15,4 +15,4 @@ from typing import Any, Final, cast
 counter_lock: Final = RLock()  # Gevent does not patch this class.
 
 if sys.platform != "win32":  # Another thread may hold the lock during a fork.
-    os.register_at_fork(after_in_child=cast("Any", counter_lock)._at_fork_reinit)  # noqa: SLF001
+    os.register_at_fork(after_in_child=cast("Any", counter_lock)._at_fork_reinit)

@@ -509,7 +509,7 @@ class BalancedCall(ABC, Generic[_R]):
             avoided |= self.route.tls_picker.avoided(pool)
         tried = list(self.tried)
         for old in self._unreached:  # A replacement may have the same id at another address.
-            new = pool.find(old.id)
+            new = pool.find(old.id) if old.id in tried else None  # A hedge changes both tuples.
             if new is not None and (new.instance.host, new.instance.port) != (old.host, old.port):
                 tried.remove(old.id)
         try:

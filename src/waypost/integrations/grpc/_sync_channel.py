@@ -249,13 +249,16 @@ class _SyncMethod(NamedMethod):
 class _SyncChannel(NamedChannel, grpc.Channel):
     method_classes = method_classes(_SyncMethod, grpc)
     _subscribed: tuple[_OnState, ...] = ()
+    _subscribing = threading.Lock()
 
     def subscribe(self, callback: _OnState, try_to_connect: bool = False) -> None:  # noqa: ARG002
-        self._subscribed += (callback,)
+        with self._subscribing:
+            self._subscribed += (callback,)
         threading.Thread(target=self._notify_states, args=(callback,), daemon=True).start()
 
     def unsubscribe(self, callback: _OnState) -> None:
-        self._subscribed = tuple(each for each in self._subscribed if each != callback)
+        with self._subscribing:
+            self._subscribed = tuple(each for each in self._subscribed if each != callback)
 
     def _notify_states(self, callback: _OnState) -> None:
         self.router.find(self.host)
