@@ -68,8 +68,8 @@ VARIABLES = {
     "XDG_CACHE_HOME": (
         "systemd's `$CACHE_DIRECTORY`, or `~/.cache`",
         (
-            "Clients keep the last known instances in the subdirectory `waypost`. Without a writable "
-            "home, they use `waypost-UID` in `$TMPDIR` or `/tmp`, if no other user has access to it."
+            "Clients keep the last known instances in the subdirectory `waypost`. Without a "
+            "writable home, they use a private `waypost-UID` in `$TMPDIR` or `/tmp`."
         ),
     ),
 }

@@ -91,7 +91,7 @@ def rotation(
 
 def cycle_from(endpoints: Sequence[TrackedEndpoint], start: int) -> Callable[[], TrackedEndpoint]:
     """Return a function that cycles through the endpoints, and that threads can share."""
-    # A shared ``itertools.cycle`` can crash a free-threaded CPython 3.14.
+    # Unlike ``count``, ``itertools.cycle`` is not thread-safe on a free-threaded CPython 3.14.
     return map(list(endpoints).__getitem__, map(mod, count(start), repeat(len(endpoints)))).__next__
 
 

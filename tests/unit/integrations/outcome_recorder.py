@@ -14,13 +14,14 @@ class OutcomeRecorder:
         self.balancer = balancer
         self.route = self.balancer._router.route_to("orders")
         self._outcomes: list[str] = []
-        finish = self.route.service.pool.finish
+        learn = self.route.service.pool.learn
 
-        def record(endpoint: Any, elapsed_ns: int, outcome: str, *args: Any, **kwargs: Any) -> None:
-            self._outcomes.append(outcome)
-            finish(endpoint, elapsed_ns, outcome, *args, **kwargs)
+        def record(endpoint: Any, elapsed_ns: int, outcome: Any) -> None:
+            if outcome is not None:
+                self._outcomes.append(outcome)
+            learn(endpoint, elapsed_ns, outcome)
 
-        monkeypatch.setattr(self.route.service.pool, "finish", record)
+        monkeypatch.setattr(self.route.service.pool, "learn", record)
 
     @property
     def in_flight(self) -> int:
