@@ -30,6 +30,22 @@ WORD_LIMITS = {
 These words replace a precise subject or verb in vague writing. Each limit is slightly above the
 highest rate in httpx, h11, websockets, temporalio and sentry-sdk. "Door" is a retired term for API.
 """
+CLIENT_CALLS = {
+    "getLogger": (r"_client/(?!application)|integrations/|simple", "SafeLogger"),
+    "create_task|ensure_future": (
+        r"_client/(?!tasks|thread|consumer_core)|integrations/_inbound/|simple",
+        "start_task",
+    ),
+}
+"""Calls that can harm the application, the paths that must not make them, and their replacement."""
+
+
+def client_problems(module: ast.Module, path: str) -> Iterator[str]:
+    """Yield a module's uses of ``CLIENT_CALLS``."""
+    for names, (paths, replacement) in CLIENT_CALLS.items():
+        for node in ast.walk(module) if re.match(paths, path) else ():
+            if isinstance(node, ast.Attribute) and re.fullmatch(names, node.attr):
+                yield f"Line {node.lineno} uses {node.attr}. Use {replacement}."
 
 
 def module_problems(module: ast.Module, name: str) -> Iterator[str]:
@@ -130,6 +146,8 @@ def main() -> int:
         module = ast.parse(path.read_bytes())
         where = path.relative_to(ROOT)
         problems += (f"{where}: {problem}" for problem in module_problems(module, path.stem))
+        inner = path.relative_to(PACKAGE).as_posix()
+        problems += (f"{where}: {problem}" for problem in client_problems(module, inner))
         prose += code_prose(path, module)
     problems += (f"src/waypost: {problem}" for problem in overused_words(prose))
     prose = []

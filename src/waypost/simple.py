@@ -16,7 +16,6 @@ states, draining, watches and asyncio support.
 """
 
 import atexit
-import logging
 import math
 import threading
 from collections.abc import Mapping, Sequence
@@ -35,6 +34,7 @@ from waypost._balance import (
     TrackedEndpoint,
 )
 from waypost._balance.policy_names import validate_policy
+from waypost._client.application import SafeLogger
 from waypost._client.blocking import (
     BlockingRegistration,
     BlockingService,
@@ -74,7 +74,7 @@ if TYPE_CHECKING:
 
 __all__ = ["RequestOptions", "ServiceConsumer", "ServiceProvider", "ServiceRegistry"]
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 PORTS: Final = {"http": 80, "https": 443}
 CHOSEN_MAX: Final = 4096

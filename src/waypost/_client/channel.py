@@ -19,6 +19,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Protocol
 
+from waypost._client.application import SafeLogger
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.failover import (
     SEARCH_BACKOFF,
@@ -32,6 +33,7 @@ from waypost._client.host_names import server_names
 from waypost._client.node_tls import SlowHandshake, WrongRegistry
 from waypost._client.options import ConnectOptions
 from waypost._client.rng import random
+from waypost._client.tasks import start_task
 from waypost._client.thread import CLOSED
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.credentials import WARN_OF_END_MS
@@ -47,7 +49,7 @@ from waypost.errors import (
 )
 from waypost.model import Revision
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 RETIRE_S: Final = 1.0
 """How long to keep the old connection open for outstanding responses after switching nodes.
@@ -135,7 +137,7 @@ class Channel:
     def open(self, listener: ChannelListener) -> None:
         """Start connecting in the background."""
         self._listener = listener
-        self._task = self._loop.create_task(self._run(), name="waypost channel")
+        self._task = start_task("connection", self._run)
 
     @property
     def connection(self) -> Connection | None:
@@ -366,6 +368,10 @@ class Channel:
                     self.refusal = error
                 log.debug("%s: %s", attempt.address, error)
                 self._notify_waiters()
+            except Exception as error:
+                self._failover.failed(attempt.address, repr(error))
+                self._notify_waiters()
+                raise
             else:
                 await self._stay(connection)
 
@@ -383,22 +389,31 @@ class Channel:
 
         If a failover is requested in the meantime, switch to another node without disconnecting.
         """
-        self._use(connection)
-        while True:
-            first: list[asyncio.Future[str] | asyncio.Future[None]]
-            first = [connection.closed, self._leave]
-            await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
-            if connection.closed.done():
-                break
-            successor = await self._successor(connection)
-            if successor is None:
-                await self._rest(connection)
-            else:
-                self._use(successor)
-                self._hand_over(connection, successor)
-                connection = successor
+        try:
+            self._use(connection)
+            while True:
+                first: list[asyncio.Future[str] | asyncio.Future[None]]
+                first = [connection.closed, self._leave]
+                await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
+                if connection.closed.done():
+                    break
+                successor = await self._successor(connection)
+                if successor is None:
+                    await self._rest(connection)
+                else:
+                    self._use(successor)
+                    self._hand_over(connection, successor)
+                    connection = successor
+        except Exception as error:
+            # The listener's state is unknown, and a new connection restores all of it.
+            for each in (connection, self._connection or connection):
+                each.abort(repr(error))
+            self._note_lost(connection, repr(error))
+            raise
+        self._note_lost(connection, connection.closed.result())
+
+    def _note_lost(self, connection: Connection, why: str) -> None:
         self._connection, self._disconnected_at = None, self._loop.time()
-        why = connection.closed.result()
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
         self._failover.lost(connection.address, why, lived_ms)
         log.warning(with_cause(f"Lost the connection to the registry at {connection.address}", why))

@@ -209,10 +209,13 @@ class ConsumerCore:
 
     @on_client_loop
     async def _closed(self, leave: Callable[[], Awaitable[None]]) -> None:
-        if self._closing is None:
-            self._closing = asyncio.create_task(self._close(leave))
         # Finish closing even if the calling task is canceled.
-        await asyncio.shield(self._closing)
+        await asyncio.shield(self._start_closing(leave))
+
+    def _start_closing(self, leave: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        # This task is not restarted, because its exception belongs to the caller of ``close``.
+        self._closing = self._closing or asyncio.create_task(self._close(leave))
+        return self._closing
 
     async def _close(self, leave: Callable[[], Awaitable[None]]) -> None:
         self._sweep_timer.cancel()

@@ -5,11 +5,11 @@ hooks and the command line also use it directly.
 """
 
 import asyncio
-import logging
 from contextlib import suppress
 
 from msgspec.structs import replace
 
+from waypost._client.application import SafeLogger
 from waypost._client.connection import Connection
 from waypost._client.consumer_core import ConsumerCore
 from waypost._client.desired_state import error_of
@@ -27,7 +27,7 @@ from waypost._protocol.readiness import ReadyRequest, ReadyStatus, decode_ready_
 from waypost._protocol.rollouts import RolloutRequest, RolloutStatus, decode_rollout_status
 from waypost.errors import TimedOut, Unavailable, WaypostError
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 
 class ClientCore(ConsumerCore):
@@ -161,7 +161,7 @@ class ClientCore(ConsumerCore):
 
     def _close_soon(self) -> None:
         """Start closing the client, because the application's event loop has been closed."""
-        self._closing = self._closing or asyncio.create_task(self._close(self._leave))
+        self._start_closing(self._leave)
 
     def _restore(self, connection: Connection) -> None:
         self.writes.connected(connection)

@@ -183,7 +183,10 @@ class HostNames:
                 continue
             name.has_thread = True
             self._threads += 1
-            start_thread(partial(self._look_up, loop, host), "look-up")
+            try:
+                start_thread(partial(self._look_up, loop, host), "look-up")
+            except RuntimeError as error:  # The process has too many threads, or is exiting.
+                loop.call_soon(self._completed, loop, host, _temporary(error))
 
     def _look_up(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
         result: _Result
@@ -196,6 +199,8 @@ class HostNames:
                 result = tuple(sorted(result, key=lambda address: address == "::1"))
         except (OSError, UnicodeError) as error:
             result = error
+        except Exception as error:  # noqa: BLE001
+            result = _temporary(error)  # Gevent's resolver, for example, needs another thread.
         with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
             loop.call_soon_threadsafe(self._completed, loop, host, result)
 
@@ -215,6 +220,10 @@ class HostNames:
             if not each.done():
                 each.set_result(None)
         self._start_threads(loop, skips_unused=True)
+
+
+def _temporary(error: Exception) -> OSError:
+    return socket.gaierror(socket.EAI_AGAIN, f"The name lookup failed with {error!r}")
 
 
 def _timed_out() -> OSError:

@@ -13,7 +13,6 @@ change, so its backlog stays bounded.
 """
 
 import asyncio
-import logging
 import time
 import weakref
 from collections import deque
@@ -25,6 +24,7 @@ from typing import Final, Self
 from msgspec.structs import replace
 
 from waypost._balance.explanation import Choice
+from waypost._client.application import SafeLogger
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
@@ -49,7 +49,7 @@ from waypost._protocol.unconfirmed import HOLD_MAX_S, is_unconfirmed
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, Source, WatchEvent, is_resolvable
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 PENDING_MAX: Final = 4096
 """The maximum number of unread changes that a watch buffers.

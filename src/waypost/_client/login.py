@@ -1,13 +1,15 @@
 """Log in with the JWT in a file, and renew the resulting token before it expires."""
 
 import asyncio
-import logging
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
 import msgspec
 
+from waypost._client.application import SafeLogger
 from waypost._client.rng import random
+from waypost._client.tasks import start_task
 from waypost._protocol import wire
 from waypost._protocol.credentials import (
     RENEWAL_GRACE_MS,
@@ -16,7 +18,7 @@ from waypost._protocol.credentials import (
 )
 from waypost.errors import Unauthenticated, WaypostError
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 RETRY_MIN_S: Final = 0.5
 """The shortest delay between renewals. Attempts become more frequent as the expiry approaches."""
@@ -55,7 +57,7 @@ class Login:
 
     def renew_on(self, connection: LoginConnection, file: Path) -> None:
         """Renew the connection's token until the connection closes."""
-        task = asyncio.create_task(self._renew(connection, file), name="waypost login")
+        task = start_task("login", partial(self._renew, connection, file))
         self._renewals.add(task)
         task.add_done_callback(self._renewals.discard)
         connection.closed.add_done_callback(lambda _: task.cancel())

@@ -12,11 +12,11 @@ Invariants:
 - A final namespace never changes, because a running process must not move to another environment.
 """
 
-import logging
 import os
 from collections.abc import Callable
 from typing import Final, Literal
 
+from waypost._client.application import SafeLogger
 from waypost._client.remembered_names import RememberedNames
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.wire import Welcome
@@ -28,7 +28,7 @@ from waypost.model import (
     written_name,
 )
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 NAMESPACE_VARIABLE: Final = "WAYPOST_NAMESPACE"
 NO_NAMESPACE: Final = "/"

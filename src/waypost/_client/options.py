@@ -1,6 +1,5 @@
 """The settings of a client, from the arguments of ``waypost.connect`` and the environment."""
 
-import logging
 import os
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -9,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.application import SafeLogger
 from waypost._client.namespace import NamespaceSource, chosen_namespace
 from waypost._client.service_cache import directory_default
 from waypost._protocol.addresses import ADDRESS_DEFAULT, Address
@@ -18,7 +18,7 @@ from waypost._protocol.static_instances import is_static, parse_static
 from waypost.errors import Invalid
 from waypost.model import Instance, qualified
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 ADDRESS_VARIABLE: Final = "WAYPOST"
 TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"

@@ -18,6 +18,7 @@ from contextlib import ExitStack
 from importlib import import_module
 from typing import Any, TypeVar
 
+from waypost._client.application import note_hub, own_threads, report_fault
 from waypost.errors import Invalid
 
 _T = TypeVar("_T")
@@ -98,6 +99,7 @@ def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
         return None
     gevent = sys.modules["gevent"]
     hub = gevent.get_hub()
+    note_hub()  # Gevent may have patched the process after the threads started.
     if gevent.getcurrent() is hub:  # Signal handlers run in the hub, which cannot yield.
         return None
     # An async watcher is gevent's only way to wake a hub from another thread.
@@ -128,11 +130,16 @@ def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = F
     client thread do. A gevent socket cannot be closed after its creator's hub is destroyed.
     """
     has_ended = Flag()
+    note_hub()
 
     def run() -> None:
+        own_threads.add(_thread.get_native_id())
         try:
             target()
+        except Exception:  # noqa: BLE001
+            report_fault(f"the thread {name!r}")
         finally:
+            own_threads.discard(_thread.get_native_id())
             has_ended.set()
             # Patched sockets create a hub, which holds file descriptors.
             if has_greenlets() and not keeps_hub:

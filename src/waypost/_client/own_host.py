@@ -5,7 +5,6 @@ own machine, that address is loopback, so the node names the machine's public ho
 """
 
 import _socket
-import logging
 import secrets
 import socket
 from contextlib import closing, suppress
@@ -13,6 +12,7 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final, Literal
 
+from waypost._client.application import SafeLogger
 from waypost._client.connection import Connection
 from waypost._client.desired_state import HOST_TO_FIND, PLACEHOLDER_PORT
 from waypost._client.host_names import is_ip_address
@@ -20,7 +20,7 @@ from waypost._protocol.generated_ids import generated_id
 from waypost._protocol.ip import is_loopback
 from waypost.model import Instance
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 _OTHER_LOOPBACK: Final = "127.0.0.2"
 """An address at which a server is reachable if it listens on 0.0.0.0, but not on 127.0.0.1.

@@ -16,12 +16,14 @@ and in a paused virtual machine. A change of the wall clock is treated as a paus
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from time import time
 from typing import Final
 
 from waypost._client.channel import Channel
 from waypost._client.live_views import LiveViews
+from waypost._client.tasks import start_task
 from waypost.errors import WaypostError
 
 QUIET_S: Final = 1.0
@@ -157,7 +159,7 @@ class PauseDetector:
         self._refreshed_s = self._loop.time()
         if self._refresh is not None:
             self._refresh.cancel()
-        self._refresh = self._loop.create_task(self._run_refresh(paused_s))
+        self._refresh = start_task("refresh", partial(self._run_refresh, paused_s))
 
     async def _run_refresh(self, paused_s: float) -> None:
         old = self._channel.connection

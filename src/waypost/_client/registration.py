@@ -5,13 +5,13 @@
 """
 
 import asyncio
-import logging
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
+from waypost._client.application import SafeLogger
 from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
 from waypost._client.check import Check, checks_for, validate_checks
 from waypost._client.crashes import crash_of
@@ -24,7 +24,7 @@ from waypost._protocol.mcp_a2a.keys import chunks_in
 from waypost.errors import Invalid, Superseded, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 WHY_DRAINING: Final = "drain requested"
 EVERYWHERE: Final = ("0.0.0.0", "::")

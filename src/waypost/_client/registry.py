@@ -5,7 +5,6 @@ from any event loop, but always run on the client's own loop (see ``thread``).
 """
 
 import asyncio
-import logging
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -17,6 +16,7 @@ import msgspec
 
 from waypost._balance import DEFAULT_POLICY, PolicyFunction, PolicyName
 from waypost._balance.load_weights import REPORT_S
+from waypost._client.application import SafeLogger
 from waypost._client.arguments import (
     CONSISTENCIES,
     query_of,
@@ -84,7 +84,7 @@ from waypost.model import (
     validate_service,
 )
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 IDLE_REPORT_S: Final = 1.0
 """How often a provider looks for load to report after about ten seconds without any."""

@@ -12,7 +12,6 @@ An uncontended lock costs about 0.1 microseconds.
 """
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -31,6 +30,7 @@ from waypost._balance import (
     ServicePool,
     TrackedEndpoint,
 )
+from waypost._client.application import SafeLogger
 from waypost._client.lanes import lane_or
 from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
@@ -46,7 +46,7 @@ from waypost._protocol.traffic import PATIENCE_S, bucket_of
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import SITE_KEY, Change, Instance, Query, Record, Revision, ServiceName, Source
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 IDLE_S: Final = 300.0
 """How long a client keeps watching a service that it does not use.

@@ -15,7 +15,6 @@ ignored.
 
 import asyncio
 import contextlib
-import logging
 import os
 import stat
 import sys
@@ -28,6 +27,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.application import SafeLogger
 from waypost._client.os_threads import run_in_thread
 from waypost._client.remembered_names import RememberedNames
 from waypost._protocol.offers import serving
@@ -44,7 +44,7 @@ from waypost.model import (
     is_resolvable,
 )
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 FORMAT: Final = 3
 """The version of the file format. It is part of the file name, so other formats are never read."""

@@ -7,7 +7,6 @@ instances are missing, and another write restores them.
 """
 
 import asyncio
-import logging
 import secrets
 from contextlib import suppress
 from functools import partial
@@ -15,6 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._client.application import SafeLogger
 from waypost._client.backoff import Retry
 from waypost._client.channel import Channel
 from waypost._client.check import Check
@@ -32,6 +32,7 @@ from waypost._client.live_views import LiveViews
 from waypost._client.options import NOT_REGISTERED
 from waypost._client.own_host import current_host, default_id, warn_about_loopback
 from waypost._client.request_sender import RequestSender
+from waypost._client.tasks import start_task
 from waypost._client.thread import ClientLoop
 from waypost._client.write_sender import WriteSender, Written
 from waypost._protocol import provider_wire, wire
@@ -41,7 +42,7 @@ from waypost._protocol.ip import is_loopback
 from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
 from waypost.model import Health, Instance, InstanceId, ServiceName
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 GOODBYE_S: Final = 1.0
 """How long to wait for the registry to acknowledge a deregistration on exit.
@@ -267,7 +268,7 @@ class ClientSession:
         """Start a task that warns and returns True if the registry cannot reach the instance."""
         if desired.instance.port == PLACEHOLDER_PORT or not self.registers:
             return None
-        task = self._loop.create_task(self._verify(desired))
+        task = start_task("connection test", partial(self._verify, desired))
         self._verifying.add(task)
         task.add_done_callback(self._verifying.discard)
         return task

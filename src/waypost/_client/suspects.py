@@ -10,21 +10,23 @@ The instances that a blank or restored registry has lost count as suspects while
 
 import asyncio
 import errno
-import logging
 import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from random import sample
 from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._client.application import SafeLogger, never_raises
 from waypost._client.host_names import HostNames, connect_to_any
+from waypost._client.tasks import start_task
 from waypost._client.view import View
 from waypost._protocol.unconfirmed import is_unconfirmed
 from waypost.model import NO_PORT, Change, Instance, InstanceId, Record, Silence, is_resolvable
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 PROBE_S: Final = 2.0
 """The interval between connection tests. It is long enough to add little load to the instances."""
@@ -139,12 +141,17 @@ class Suspects:
     def _start_tests(self) -> None:
         waiting = [target for target in self._in_use if target not in self._tests]
         for target in sample(waiting, min(len(waiting), PROBED_MAX - len(self._tests))):
-            self._tests[target] = asyncio.create_task(self._test(target, self._in_use[target]))
+            test = partial(self._test, target, self._in_use[target])
+            self._tests[target] = start_task("suspect test", test)
 
     async def _test(self, target: Target, record: Record) -> None:
         if record.instance.port != NO_PORT and await _fails(record.instance, self._names):
             self.note_failure(record)
         await asyncio.sleep(PROBE_S)
+        self._end_test(target)
+
+    @never_raises  # A task that has left ``_tests`` must not restart.
+    def _end_test(self, target: Target) -> None:
         del self._tests[target]
         self._start_tests()
         now_s = asyncio.get_running_loop().time()

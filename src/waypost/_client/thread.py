@@ -16,6 +16,7 @@ from functools import wraps
 from time import monotonic
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
+from waypost._client.application import log
 from waypost._client.forks import after_fork, pause_during_forks
 from waypost._client.os_threads import (
     OsFuture,
@@ -191,6 +192,9 @@ class ClientThread(ClientLoop):
         # Use the standard event loop even if uvloop is installed. A forked child process inherits
         # this loop and then abandons it, and abandoning a uvloop loop is not safe.
         super().__init__(asyncio.SelectorEventLoop(unpatched("selectors", "DefaultSelector")()))
+        self.loop.set_exception_handler(
+            lambda _, context: log.error(context["message"], exc_info=context.get("exception"))
+        )
         self.clients: set[Client] = set()
         self.count = 0
         """The number of clients that are open or being opened."""

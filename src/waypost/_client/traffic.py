@@ -11,13 +11,13 @@ The client of a server hook makes no calls. It reports the requests that its pro
 """
 
 import asyncio
-import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic_ns
 from typing import Final, Protocol
 
+from waypost._client.application import SafeLogger
 from waypost._client.channel import Channel
 from waypost._client.consumer_name import own_name
 from waypost._client.namespace import DefaultNamespace
@@ -34,7 +34,7 @@ from waypost._protocol.traffic import (
 )
 from waypost.model import InstanceId, ServiceName
 
-log = logging.getLogger("waypost.client")
+log = SafeLogger("waypost.client")
 
 SEND_S: Final = 0.1
 """How long a first call waits until the client loop has written its report to the socket.
@@ -181,8 +181,8 @@ class TrafficReporter:
         source: TrafficSource = "python"
         if self._complete is not None:
             source = "provider"
-            self._complete()
             self.schedule()
+            self._complete()
         reports = self.tally.take_reports(source, own_name(self._namespace.name), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:

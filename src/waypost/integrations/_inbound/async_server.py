@@ -2,11 +2,11 @@
 
 import asyncio
 import atexit
-import logging
 import sys
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+from waypost._client.application import SafeLogger
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import AddressSearch, has_closed
@@ -19,7 +19,7 @@ from waypost.integrations._inbound.startup import is_called_by_test_client
 from waypost.integrations._inbound.stop_signal import StopSignal, is_hypercorn
 from waypost.integrations._options import HookOptions
 
-log = logging.getLogger("waypost.integrations")
+log = SafeLogger("waypost.integrations")
 
 _STARTING: Final = (
     "the application's startup has not finished. Find the startup or lifespan handler that blocks."

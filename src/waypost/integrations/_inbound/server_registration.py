@@ -8,16 +8,15 @@ Registration problems never prevent the server from starting, and delay its shut
 """
 
 import asyncio
-import logging
 import os
-import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from time import monotonic, sleep
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from waypost._client import consumer_name
+from waypost._client.application import SafeLogger
 from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
 from waypost._client.check import validate_checks
 from waypost._client.core import open_core
@@ -43,6 +42,7 @@ from waypost._client.registration import (
     request_of,
 )
 from waypost._client.registry import Registry, core_of
+from waypost._client.tasks import supervise, supervise_blocking
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, is_readiness_url
@@ -63,7 +63,8 @@ from waypost.integrations._options import HookOptions, check_options
 from waypost.model import HEALTHS, Instance, split_lane, validate_service
 from waypost.model._limits import META_PAIRS_MAX
 
-log = logging.getLogger("waypost.integrations")
+_T = TypeVar("_T")
+log = SafeLogger("waypost.integrations")
 
 LOOK_S: Final = 0.05
 """How often to check for the server's port and for changes in the other workers.
@@ -205,8 +206,8 @@ class ServerRegistration:
             return
 
         def run() -> None:
-            while (found := self._search(find)) is not None and serve(found):
-                _log_visibly(f"Waypost deregistered {self.name}, because its server has stopped.")
+            while (found := self._retry(partial(self._search, find))) is not None and serve(found):
+                log.announce(f"Waypost deregistered {self.name}, because its server has stopped.")
                 self._hooked.note_stop()
                 self._hooked.socket = self._registration = None
                 self._readiness.state = "unregistered"
@@ -227,11 +228,15 @@ class ServerRegistration:
                 )
                 return False
             try:
-                registry = Registry(open_core(options))
+                registry = Registry(self._retry(partial(open_core, options)))
             except Invalid as error:  # Eventlet has patched the process in the meantime.
                 self._refused(error)
                 return False
-            workers = self._join_workers(found, options) if is_worker else SoleWorker()
+            workers = (
+                self._retry(partial(self._join_workers, found, options))
+                if is_worker
+                else SoleWorker()
+            )
             return self._live(registry, found, workers, program) and not self._stopping.is_set
 
         required.discard(self._readiness)  # It may belong to the process that forked this one.
@@ -287,7 +292,7 @@ class ServerRegistration:
         meter.version, meter.traffic = self.details["version"], core_of(registry).traffic
         if meter.traffic is not None:
             meter.traffic.report_as_provider(meter.count_successes)
-        client_loop_of(registry).submit(registry.report_load(meter.take))
+        _start(registry, "load report", partial(registry.report_load, meter.take))
 
     def _qualify(self, namespace: DefaultNamespace) -> None:
         """Pass on the full name, and do so again if the first connection can change it."""
@@ -298,6 +303,9 @@ class ServerRegistration:
             self._hooked.note_full_name(self.name, full_name)
         else:
             namespace.on_final.append(partial(self._qualify, namespace))
+
+    def _retry(self, work: Callable[[], _T]) -> _T:
+        return supervise_blocking("registration", work, self._stopping)
 
     def _search(self, find: Callable[[], Listening | str]) -> Listening | None:
         began_s, warning = monotonic(), DelayWarning(self.name)
@@ -325,19 +333,11 @@ class ServerRegistration:
     ) -> bool:
         """Keep the instance registered until the server stops. Return False after an error."""
         self._start_reports(registry)
-        watching = client_loop_of(registry).submit(self._watch(program)) if program else None
-        may_go_on, looked_s = False, monotonic()
+        watching = _start(registry, "watchdog", partial(self._watch, program)) if program else None
+        may_go_on = False
         self._polling = None
         try:
-            while not self._stopping.is_set:
-                if self.may_serve_again and monotonic() > looked_s + SLOW_LOOK_S:
-                    looked_s = monotonic()
-                    if self.has_closed(found):
-                        break
-                self.on_look()
-                self._keep_registered(registry, found, workers)
-                self._report_health(registry, workers)
-                self._stopping.wait(LOOK_S)
+            self._retry(partial(self._follow_server, registry, found, workers))
             may_go_on = self._leave(registry, found, workers)
         except WaypostError as error:
             self._refused(error)
@@ -350,6 +350,18 @@ class ServerRegistration:
                 client_loop_of(core).wait(core.disconnect() if may_go_on else core.close())
             workers.close()
         return True
+
+    def _follow_server(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
+        looked_s = monotonic()
+        while not self._stopping.is_set:
+            if self.may_serve_again and monotonic() > looked_s + SLOW_LOOK_S:
+                looked_s = monotonic()
+                if self.has_closed(found):
+                    break
+            self.on_look()
+            self._keep_registered(registry, found, workers)
+            self._report_health(registry, workers)
+            self._stopping.wait(LOOK_S)
 
     async def _watch(self, program: asyncio.AbstractEventLoop) -> None:
         """Watch the server's event loop until this coroutine is canceled."""
@@ -390,7 +402,8 @@ class ServerRegistration:
                 self._announce(registry, instance)
                 if self._polling is None and self._state != "ready":
                     self._polled_id = instance.id
-                    self._polling = client_loop_of(registry).submit(self._poll(registry, instance))
+                    poll = partial(self._poll, registry, instance)
+                    self._polling = _start(registry, "readiness", poll)
             own = SharedInstance(
                 instance.id,
                 instance.incarnation,
@@ -417,7 +430,7 @@ class ServerRegistration:
         async for state, error in follow_readiness(core_of(registry), request):
             # Kubernetes does not show the body of a failed probe. Checks always start as failed.
             if state not in (self._state, "ready", "unhealthy"):
-                _log_visibly(f"{self.name} is not ready. {error or REASONS[state]}")
+                log.announce(f"{self.name} is not ready. {error or REASONS[state]}")
             self._state = state
 
     def _refused(self, error: WaypostError) -> None:
@@ -433,9 +446,9 @@ class ServerRegistration:
             return
         self._is_announced, self._is_refusal_logged = True, False
         address = join_host_port(instance.host, instance.port)
-        _log_visibly(f"Waypost registered {instance.service}/{instance.id} at {address}.")
+        log.announce(f"Waypost registered {instance.service}/{instance.id} at {address}.")
         if instance.port != PLACEHOLDER_PORT:
-            client_loop_of(registry).submit(self._verify(instance))
+            _start(registry, "address test", partial(self._verify, instance))
 
     async def _verify(self, instance: Instance) -> None:
         """Warn if the registered address does not lead to this service.
@@ -460,7 +473,8 @@ class ServerRegistration:
 
         assert self._request is not None
         if not await self._request.has_failed_test():
-            await run_in_thread(verify, "waypost verify")
+            with suppress(RuntimeError):  # No thread can start while the interpreter exits.
+                await run_in_thread(verify, "waypost verify")
 
     def _report_health(self, registry: Registry, workers: SoleWorker) -> None:
         why = "the provider's event loop is blocked" if self._is_blocked else self.why_unable()
@@ -542,24 +556,13 @@ class ServerRegistration:
             return False
 
 
+def _start(registry: Registry, name: str, work: Callable[[], Awaitable[None]]) -> OsFuture[None]:
+    return client_loop_of(registry).submit(supervise(name, work))
+
+
 def pause_after(began_s: float) -> float:
     """Return the time until the next step of a search that began at ``began_s``."""
     return LOOK_S if monotonic() < began_s + SEARCH_S else SLOW_LOOK_S
-
-
-def _log_visibly(line: str) -> None:
-    """Log a line at INFO level, even if Python's default configuration would hide it.
-
-    Most servers configure only their own loggers. Waitress adds a root handler, but sets no level.
-    """
-    has_level = log.level or logging.getLogger("waypost").level
-    is_default = not has_level and logging.root.level == logging.WARNING
-    if not (is_default or log.isEnabledFor(logging.INFO)):
-        return
-    if log.hasHandlers():
-        log.handle(log.makeRecord(log.name, logging.INFO, __file__, 0, line, (), None))
-    elif sys.stderr is not None:
-        sys.stderr.write(f"{line}\n")
 
 
 def stop_all(registrations: Iterable[ServerRegistration], *, drain: bool) -> None:

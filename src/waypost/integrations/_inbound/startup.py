@@ -5,14 +5,15 @@ warn, and only the call stack identifies it before it listens.
 """
 
 import inspect
-import logging
 import traceback
 from collections.abc import Callable
 from time import monotonic
 from types import FrameType
 from typing import Final
 
-log = logging.getLogger("waypost.integrations")
+from waypost._client.application import SafeLogger
+
+log = SafeLogger("waypost.integrations")
 
 WARN_S: Final = 5.0
 """How long a server may stay unregistered without a warning. Most start within a second."""

@@ -24,6 +24,7 @@ from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from waypost._client.application import never_raises
 from waypost._client.os_threads import Flag, has_greenlets, start_thread
 from waypost.integrations._inbound.console_events import before_console_event
 
@@ -131,12 +132,15 @@ class StopSignal:
     def _begin(self, then: Callable[[], None]) -> None:
         def drain(is_first: bool) -> None:
             if is_first:
-                self._drain()
+                never_raises(self._drain)()
             self._drained.set()
             then()
 
         is_first, self._has_begun = not self._has_begun, True
-        start_thread(lambda: drain(is_first), "waypost drain")
+        try:
+            start_thread(lambda: drain(is_first), "waypost drain")
+        except RuntimeError:  # The server must also stop if the process has too many threads.
+            drain(False)
 
 
 _under_hypercorn: list[StopSignal] = []

@@ -9,19 +9,19 @@ wakeup descriptor, drains the instance on another thread, and then stops gracefu
 """
 
 import atexit
-import logging
 import os
 import signal
 from collections.abc import Callable
 from typing import Any, Final
 
+from waypost._client.application import SafeLogger
 from waypost._client.forks import after_uwsgi_fork, running_uwsgi
 from waypost._client.os_threads import OsLock, start_thread, unpatched
 from waypost.integrations._inbound.own_address import AddressSearch, Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration, stop_all
 from waypost.integrations._inbound.stop_signal import c_handler, set_c_handler
 
-log = logging.getLogger("waypost.integrations")
+log = SafeLogger("waypost.integrations")
 
 _HTTP_SOCKETS: Final = ("http-socket", "http11-socket", "https-socket")
 """The options with which the workers accept HTTP connections themselves."""

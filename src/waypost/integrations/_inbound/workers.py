@@ -12,7 +12,6 @@ instance as critical only if no worker is.
 
 import errno
 import hashlib
-import logging
 import multiprocessing
 import os
 import socket
@@ -24,11 +23,12 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.application import SafeLogger
 from waypost._client.forks import running_uwsgi
 from waypost._file_locks import ByteLock
 from waypost._protocol.readiness import ReadyState
 
-log = logging.getLogger("waypost.integrations")
+log = SafeLogger("waypost.integrations")
 
 _NOTE_BYTES: Final = 256
 """The fixed size of the instance record in the lock file.

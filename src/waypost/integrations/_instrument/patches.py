@@ -1,12 +1,13 @@
 """Patches a library when it is imported. A patch that fails never stops the program."""
 
-import logging
 from importlib import import_module
 from types import ModuleType
 
 import wrapt
 
-log = logging.getLogger("waypost.integrations")
+from waypost._client.application import SafeLogger
+
+log = SafeLogger("waypost.integrations")
 
 _patched: set[tuple[str, str]] = set()
 

@@ -140,7 +140,7 @@ class BalancedCall(ABC, Generic[_R]):
         if now_s > route.ages_s:
             route.age(now_s)
         self._report: CallReport | None = None
-        if observers or collected.get() or log.isEnabledFor(DEBUG):
+        if observers or collected.get() or log.logger.isEnabledFor(DEBUG):
             self._report = CallReport(route.service.name)
             self._attempt_reports: dict[StartedCall, AttemptReport] = {}
 

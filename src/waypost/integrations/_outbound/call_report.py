@@ -4,7 +4,6 @@ A report lists every instance and is expensive to build. Reports are therefore o
 ``explain``, an observer or debug logging is active.
 """
 
-import logging
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -13,8 +12,9 @@ from typing import Final
 import msgspec
 
 from waypost._balance.explanation import Choice
+from waypost._client.application import SafeLogger, never_raises
 
-log = logging.getLogger("waypost.integrations")
+log = SafeLogger("waypost.integrations")
 
 
 class AttemptReport(msgspec.Struct):
@@ -83,4 +83,4 @@ def publish(report: CallReport) -> None:
     for reports in collected.get():
         reports.append(report)
     for observe in observers:
-        observe(report)
+        never_raises(observe)(report)

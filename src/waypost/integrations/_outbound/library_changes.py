@@ -5,10 +5,11 @@ enforces this. If an attribute is missing, such a module warns and returns a saf
 calls keep working without the feature.
 """
 
-import logging
 from typing import Any, Final
 
-log = logging.getLogger("waypost.integrations")
+from waypost._client.application import SafeLogger
+
+log = SafeLogger("waypost.integrations")
 _warned: Final[dict[tuple[str, str], object]] = {}
 
 

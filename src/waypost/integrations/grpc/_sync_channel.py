@@ -12,6 +12,7 @@ from typing import Any, Final, Self
 import grpc
 
 from waypost._balance import TrackedEndpoint
+from waypost._client.application import never_raises
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.sync_call import SyncCall, current_side
 from waypost.integrations.grpc._internals import connects, layers_of, observe_calls, replace_inner
@@ -265,7 +266,7 @@ class _SyncChannel(NamedChannel, grpc.Channel):
         reported = None
         while callback in self._subscribed and not self.is_closed:
             if (state := self.get_state()) != reported:
-                callback(reported := state)
+                never_raises(callback)(reported := state)
             time.sleep(POLL_S)
 
     def close(self) -> None:

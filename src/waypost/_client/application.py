@@ -1,0 +1,189 @@
+"""Passes log records and faults to the application that hosts the client, and never raises.
+
+Gevent's locks can lose a wakeup if two real threads contend for them, which stops a greenlet
+forever. Under gevent, Waypost's threads therefore take no lock of ``logging`` and run no handler,
+filter or record factory. They queue their records, and a greenlet of the application logs them.
+
+A record that the application cannot log is written to standard error.
+"""
+
+import atexit
+import logging
+import os
+import sys
+from _thread import get_native_id
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, wraps
+from time import monotonic
+from traceback import format_exception
+from typing import Any, Final, NamedTuple, ParamSpec
+
+_P = ParamSpec("_P")
+
+HUB_WAIT_S: Final = 5.0
+"""How long a record waits for gevent's hub, which never runs in a process such as uWSGI's master.
+
+Few greenlets keep a hub from running for this long.
+"""
+FAULT_PAUSE_S: Final = 60.0
+"""The minimum time between two tracebacks from one place, because every call may have the fault."""
+
+own_threads: Final[set[int]] = set()
+"""The native ids of the threads that Waypost has started."""
+faults: Final[dict[str, float]] = {}
+"""For each place that has had a fault, the time at which it may log the next one."""
+
+
+class _Line(NamedTuple):
+    """A message for standard error, and the function that passes it to the application instead."""
+
+    text: str
+    emit: Callable[[], object]
+
+    def deliver(self) -> None:
+        try:
+            self.emit()
+        except Exception:  # noqa: BLE001
+            self.write()
+
+    def write(self) -> None:
+        with suppress(OSError):  # Celery replaces sys.stderr with an object that logs.
+            os.write(2, f"{self.text}\n".encode(errors="replace"))
+
+
+class _HubQueue:
+    """The lines that wait for a greenlet of the application."""
+
+    def __init__(self) -> None:
+        self.hub: Any = None
+        self._lines = deque[tuple[int, float, _Line]]()
+        """Each line with the id of its process, which a fork changes, and its deadline."""
+        self._timed_pid = 0
+        """The process in which ``_expire`` is running, or 0."""
+
+    def put(self, line: _Line) -> None:
+        gevent, pid = sys.modules["gevent"], os.getpid()
+        self._lines.append((pid, monotonic() + HUB_WAIT_S, line))
+        with suppress(Exception):  # The hub may be unknown or destroyed.
+            # A handler may block, which is not allowed in the hub itself.
+            self.hub.loop.run_callback_threadsafe(gevent.spawn, self.flush)
+        if self._timed_pid != pid:
+            gevent.monkey.get_original("_thread", "start_new_thread")(self._expire, ())
+            self._timed_pid = pid
+
+    def flush(self, handle: Callable[[_Line], None] = _Line.deliver) -> None:
+        with suppress(IndexError):  # Another thread may take the last line at any time.
+            while True:
+                pid, _, line = self._lines.popleft()
+                if pid == os.getpid():
+                    handle(line)
+
+    def _expire(self) -> None:
+        while True:
+            sys.modules["gevent.monkey"].get_original("time", "sleep")(HUB_WAIT_S)
+            self._timed_pid = 0  # This precedes the check, so that ``put`` cannot be missed.
+            try:
+                if self._lines[0][1] <= monotonic():
+                    self.flush(_Line.write)
+            except IndexError:
+                return
+            self._timed_pid = os.getpid()
+
+
+def _is_patched() -> bool:
+    return bool(getattr(sys.modules.get("gevent.monkey"), "is_anything_patched", bool)())
+
+
+def _must_queue() -> bool:
+    return _is_patched() and get_native_id() in own_threads
+
+
+def note_hub() -> None:
+    """Remember gevent's main hub, which only the main thread can look up."""
+    if _is_patched() and not _must_queue() and (hub := sys.modules["gevent"].get_hub()).main_hub:
+        _queue.hub = hub
+
+
+def _hand_over(line: _Line) -> None:
+    if _must_queue():
+        _queue.put(line)
+    else:
+        line.deliver()
+
+
+class SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """A logger that any thread may use, and that never raises."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(logging.getLogger(name))
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if self._allows(level):
+            error = kwargs.get("exc_info") or None
+            self._send(level, msg, args, sys.exception() if error is True else error)
+
+    def announce(self, text: str) -> None:
+        """Log a line at INFO level, even if Python's default configuration would hide it.
+
+        Most servers configure only their own loggers. Waitress adds a root handler without a level.
+        """
+        has_level = self.logger.level or _package_logger.level
+        is_default = not has_level and logging.root.level == logging.WARNING
+        if not (is_default or self._allows(logging.INFO)):
+            return
+        if self.logger.hasHandlers():
+            self._send(logging.INFO, text, (), None)
+        else:
+            with suppress(Exception):
+                _hand_over(_Line(text, lambda: sys.stderr.write(f"{text}\n")))
+
+    def _allows(self, level: int) -> bool:
+        # ``isEnabledFor`` can take the lock of the logging module.
+        return level >= self.logger.getEffectiveLevel() and level > self.logger.manager.disable
+
+    def _send(
+        self, level: int, msg: object, args: tuple[object, ...], error: BaseException | None
+    ) -> None:
+        logger = self.logger
+        with suppress(Exception):
+            path, number, function, _ = logger.findCaller(stacklevel=3)
+            info = None if error is None else (type(error), error, error.__traceback__)
+            make = partial(logger.makeRecord, logger.name, level, path, number, msg, args, info)
+            text = str(msg) % args if args else str(msg)
+            if error is not None:
+                text += "\n" + "".join(format_exception(error))
+            _hand_over(_Line(text, lambda: logger.handle(make(function))))
+
+
+def report_fault(place: str) -> None:
+    """Log the exception that is being handled, which must not reach the application."""
+    if (now_s := monotonic()) >= faults.get(place, now_s):
+        faults[place] = now_s + FAULT_PAUSE_S
+        text = "Waypost continues after an unexpected error in %s."
+        log.error(text, place, exc_info=sys.exception())
+
+
+def never_raises(function: Callable[_P, object]) -> Callable[_P, None]:
+    """Wrap a callback or a function that only keeps statistics, so that its errors are logged.
+
+    The wrapper costs a call. On a hot path, use ``try`` and ``report_fault``, which cost nothing.
+    """
+
+    @wraps(function)
+    def call(*args: _P.args, **kwargs: _P.kwargs) -> None:
+        try:
+            function(*args, **kwargs)
+        except Exception:  # noqa: BLE001
+            report_fault(getattr(function, "__qualname__", "a callback"))
+
+    return call
+
+
+log = SafeLogger("waypost.client")
+_package_logger: Final = logging.getLogger("waypost")
+_queue: Final = _HubQueue()
+atexit.register(_queue.flush)
+# Asyncio logs debug messages about the client's event loop.
+logging.getLogger("asyncio").addFilter(lambda _: not _must_queue())

@@ -1,0 +1,47 @@
+"""Runs the client's background work, and logs and restarts work that raises an exception.
+
+No caller waits for this work, so a failure would otherwise leave a provider unregistered without
+any message. The work must be able to start again after an exception at any point.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from waypost._client.application import report_fault
+from waypost._client.os_threads import Flag
+from waypost.errors import WaypostError
+
+_T = TypeVar("_T")
+
+RESTART_S: Final = 1.0
+"""The delay before a restart. It is shorter than a lease, and a lasting fault costs little CPU."""
+
+
+def start_task(name: str, work: Callable[[], Awaitable[_T]]) -> asyncio.Task[_T]:
+    """Start ``supervise`` as a task of the running loop."""
+    return asyncio.create_task(supervise(name, work), name=f"waypost {name}")
+
+
+async def supervise(name: str, work: Callable[[], Awaitable[_T]]) -> _T:
+    """Run ``work`` until it returns or is canceled."""
+    while True:
+        try:
+            return await work()
+        except Exception:  # noqa: BLE001
+            report_fault(f"the {name} task")
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise asyncio.CancelledError  # The exception has replaced the cancellation.
+        await asyncio.sleep(RESTART_S)
+
+
+def supervise_blocking(name: str, work: Callable[[], _T], stopping: Flag) -> _T:
+    """Run ``work`` until it returns, raises a ``WaypostError``, or fails after ``stopping``."""
+    while True:
+        try:
+            return work()
+        except Exception as error:
+            if isinstance(error, WaypostError) or stopping.is_set:
+                raise
+            report_fault(f"the {name} task")
+        stopping.wait(RESTART_S)
