@@ -5,7 +5,7 @@ import gc
 import os
 import signal
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -57,6 +57,16 @@ for _name in [name for name in os.environ if name.lower().endswith("_proxy")]:
 # The developer's terminal may still point at a registry, such as the tutorial's.
 os.environ.pop("WAYPOST", None)
 os.environ.pop("WAYPOST_NAMESPACE", None)
+
+
+@pytest.fixture(autouse=True)
+def client_faults() -> Iterator[dict[str, float]]:
+    """Fail a test in which the client survived a fault, unless the test clears the result."""
+    from waypost._client.application import faults
+
+    faults.clear()
+    yield faults
+    assert not faults, "The client has logged an unexpected error."
 
 
 @pytest.fixture(autouse=True)  # Any test can then parametrize it without requesting it.

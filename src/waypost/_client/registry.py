@@ -715,7 +715,6 @@ class Registry:
             return []
         return [record for record in records if not record.site]
 
-    @on_client_loop
     async def report_load(self, measure: Callable[[], LoadReport | None]) -> None:
         """Report an instance's load periodically, until canceled or until the client is closed.
 
@@ -724,18 +723,17 @@ class Registry:
 
         Args:
             measure: A function that returns the load since its previous call, or None if there is
-                nothing to report. It runs on the client thread, up to 20 times per second, and must
+                nothing to report. It runs in the calling task, up to 20 times per second, and must
                 not block.
         """
+        self._client_loop.soon(lambda: None)  # This raises if the client was inherited.
         pause_s = REPORT_S
         while not self._core.is_closing:
             load, connection = measure(), self._channel.connection
             if load is not None and connection is not None:
                 try:
-                    pause_s = (
-                        wire.decode_number(await connection.request(wire.LOAD, wire.encode(load)))
-                        / 1000
-                    )
+                    request = connection.request(wire.LOAD, wire.encode(load))
+                    pause_s = wire.decode_number(await self._client_loop.run(request)) / 1000
                 except WaypostError as error:
                     log.debug("Could not report the load of %s. %s", load.id, error)
                     pause_s = IDLE_REPORT_S

@@ -30,7 +30,7 @@ from waypost._balance import (
     ServicePool,
     TrackedEndpoint,
 )
-from waypost._client.application import SafeLogger
+from waypost._client.application import SafeLogger, never_raises, report_fault
 from waypost._client.lanes import lane_or
 from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
@@ -350,11 +350,7 @@ class LiveService:
         call can become overdue.
         """
         if self.live_view.is_choice_wanted:
-            self.live_view.is_choice_wanted = False
-            with suppress(Unavailable):  # The client may be closed.
-                self._client_loop.soon(
-                    partial(self.live_view.report_choice, self.pool.explain(endpoint))
-                )
+            self._report_choice(endpoint)
         with counter_lock:
             endpoint.in_flight += 1
             self.in_flight += 1
@@ -365,11 +361,20 @@ class LiveService:
                 traffic.schedule()
         return started
 
+    @never_raises
+    def _report_choice(self, endpoint: TrackedEndpoint) -> None:
+        self.live_view.is_choice_wanted = False
+        with suppress(Unavailable):  # The client may be closed.
+            self._client_loop.soon(
+                partial(self.live_view.report_choice, self.pool.explain(endpoint))
+            )
+
     def note_response(self, started: "StartedCall") -> None:
         """Record that the response headers have arrived, so the call cannot become overdue."""
         if self.traffic is not None:
             self.traffic.unanswered.discard(started)
 
+    @never_raises
     def open_stream(self, started: "StartedCall", latency_ns: int | None) -> None:
         """Record that a call has succeeded so far, and may stay open for a long time."""
         traffic, instance = self.traffic, started.instance
@@ -392,26 +397,30 @@ class LiveService:
         if traffic is None:
             return
         traffic.unanswered.discard(started)
-        name, tally = self.live_view.service, traffic.tally
-        if outcome not in _NO_ERRORS or status == CANCELED:
-            bucket = FAILED
-        else:
-            bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
-            if outcome is not None and not self.is_marked:
-                with counter_lock:
-                    tally.calls[name, "answered"] += 1
-        if SITE_KEY not in instance.meta:
-            key = name, instance.id, instance.version, self.is_marked, status, bucket
-            if started in tally.streams:
-                tally.end_stream(started, key, monotonic_ns())
+        try:
+            name, tally = self.live_view.service, traffic.tally
+            if outcome not in _NO_ERRORS or status == CANCELED:
+                bucket = FAILED
             else:
-                with counter_lock:
-                    tally.attempts[key] += 1
-        if not traffic.is_scheduled:
-            traffic.schedule()
-        if self._reported_run != traffic.run:
-            self._report_first_call(traffic, has_failed=bucket == FAILED)
+                bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
+                if outcome is not None and not self.is_marked:
+                    with counter_lock:
+                        tally.calls[name, "answered"] += 1
+            if SITE_KEY not in instance.meta:
+                key = name, instance.id, instance.version, self.is_marked, status, bucket
+                if started in tally.streams:
+                    tally.end_stream(started, key, monotonic_ns())
+                else:
+                    with counter_lock:
+                        tally.attempts[key] += 1
+            if not traffic.is_scheduled:
+                traffic.schedule()
+            if self._reported_run != traffic.run:
+                self._report_first_call(traffic, has_failed=bucket == FAILED)
+        except Exception:  # noqa: BLE001
+            report_fault("the traffic counts")
 
+    @never_raises
     def count_failed_call(self, result: CallResult = "failed") -> None:
         """Count a call that has failed for good. A finalizer may call this method."""
         if (traffic := self.traffic) is not None and self.is_ready and not self.is_marked:
@@ -443,6 +452,7 @@ class LiveService:
         if is_failure or elapsed_ns >= PATIENCE_S * 1e9:
             self.count_failed_call()
 
+    @never_raises
     def note_failed_connection(self, endpoint: TrackedEndpoint, *, is_reset: bool = False) -> None:
         """Record that a connection could not be opened, or has broken without a response."""
         if is_reset and not endpoint.is_out:
@@ -488,7 +498,10 @@ class LiveService:
             elapsed_ns = self._clock_ns() - started.began_ns
         elapsed_ns = max(elapsed_ns, 0)  # A test may have replaced the clock during the call.
         with self._lock:
-            self.pool.learn(started.endpoint, elapsed_ns, outcome)
+            try:
+                self.pool.learn(started.endpoint, elapsed_ns, outcome)
+            except Exception:  # noqa: BLE001
+                report_fault("the statistics of an instance")
         return elapsed_ns
 
     def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:

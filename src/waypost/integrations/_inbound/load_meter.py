@@ -20,6 +20,7 @@ from mmap import mmap
 from time import monotonic_ns
 from typing import Final, Literal
 
+from waypost._client.application import never_raises, report_fault
 from waypost._client.traffic import TrafficReporter
 from waypost._protocol.counter_lock import counter_lock
 from waypost._protocol.statuses import CANCELED, FAILURES
@@ -83,6 +84,7 @@ class LoadMeter:
         """Whether a request is in progress or a response is being streamed."""
         return bool(self.open or self.streams)
 
+    @never_raises
     def count_successes(self) -> None:
         """Move the latencies of the successful calls to the tally."""
         with counter_lock:  # Requests append without the lock, so the list must stay in place.
@@ -184,6 +186,7 @@ class MeasuredRequest:
             self._stop_clock(self._status)
             self._open_stream()
 
+    @never_raises
     def _open_stream(self) -> None:
         if self._traffic is not None and not self._status:
             self._stream_key = key = self._key("")
@@ -219,18 +222,21 @@ class MeasuredRequest:
             return
         if self._traffic is None:
             return
-        if self._stream_key is not None:
-            key = self._key(status) if status else self._stream_key
-            self._traffic.tally.end_stream(self, key, monotonic_ns())
-            return
-        latency_ns = self._latency_ns
-        if not status and self._kind == "call" and latency_ns is not None:
-            meter.latencies_ns.append(latency_ns)
-            if len(meter.latencies_ns) >= BATCH_SIZE:
-                meter.count_successes()
-            return
-        self._traffic.unanswered.discard(self)
-        meter.count(self._kind, status, bucket_for(status, latency_ns))
+        try:
+            if self._stream_key is not None:
+                key = self._key(status) if status else self._stream_key
+                self._traffic.tally.end_stream(self, key, monotonic_ns())
+                return
+            latency_ns = self._latency_ns
+            if not status and self._kind == "call" and latency_ns is not None:
+                meter.latencies_ns.append(latency_ns)
+                if len(meter.latencies_ns) >= BATCH_SIZE:
+                    meter.count_successes()
+                return
+            self._traffic.unanswered.discard(self)
+            meter.count(self._kind, status, bucket_for(status, latency_ns))
+        except Exception:  # noqa: BLE001
+            report_fault("the traffic counts")
 
     def count_overdue(self) -> None:
         """Count the request as overdue for the next traffic report."""

@@ -18,7 +18,7 @@ def install_on_import(library: str, patch: str, *arguments: object) -> None:
     def install(module: ModuleType) -> None:
         try:
             import_module(patch).install(module, *arguments)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001
             log.warning(
                 "Waypost cannot instrument this version of %s (%s). Install a version that "
                 "docs/reference/support.md lists.",

@@ -21,6 +21,7 @@ from waypost._balance import AffinityKey, Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_status
 from waypost._balance.pool import KNOWN_S
 from waypost._balance.throttle import Cause
+from waypost._client.application import never_raises, report_fault
 from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, status_of_http
@@ -252,23 +253,28 @@ class BalancedCall(ABC, Generic[_R]):
         elapsed_ns = started.service.end(
             started, outcome, status, is_timed=self.is_timed, has_response=has_response
         )
-        elapsed_s = elapsed_ns / 1e9
-        if outcome == "success" and self.is_idempotent:
-            self.route.note_time(elapsed_s)
-        if outcome in FINAL_OUTCOMES:
-            self.route.throttle.note_response(started.endpoint, elapsed_s, monotonic())
-        elif outcome is None:
-            self.note_interrupted(started)
-        if self._report is not None:
-            report = self._attempt_reports[started]
-            report.error, report.seconds = error, elapsed_s
+        try:
+            elapsed_s = elapsed_ns / 1e9
+            if outcome == "success" and self.is_idempotent:
+                self.route.note_time(elapsed_s)
+            if outcome in FINAL_OUTCOMES:
+                self.route.throttle.note_response(started.endpoint, elapsed_s, monotonic())
+            elif outcome is None:
+                self.note_interrupted(started)
+            if self._report is not None:
+                report = self._attempt_reports[started]
+                report.error, report.seconds = error, elapsed_s
+        except Exception:  # noqa: BLE001
+            report_fault("the statistics of a call")
 
+    @never_raises
     def note_interrupted(self, started: StartedCall) -> None:
         """Record that an attempt was stopped before its response, which may have been overdue."""
         now_s, throttle = monotonic(), self.route.throttle
         if self._overdue_after_s and throttle.is_slow(now_s - started.began_ns / 1e9):
             throttle.note_overdue(started.endpoint, self._overdue_after_s, now_s)
 
+    @never_raises
     def note_failure(self, started: StartedCall, cause: Cause, *, has_ended: bool = True) -> None:
         """Record that an attempt has reached its instance, and has failed or is overdue."""
         now_s, route = monotonic(), self.route
@@ -343,7 +349,10 @@ class BalancedCall(ABC, Generic[_R]):
             if self.is_idempotent:
                 self.route.note_time(elapsed_s)  # A hedge only competes for the headers.
             if now_s > endpoint.known_until_s:
-                self.route.throttle.note_response(endpoint, elapsed_s, now_s)
+                try:
+                    self.route.throttle.note_response(endpoint, elapsed_s, now_s)
+                except Exception:  # noqa: BLE001
+                    report_fault("the statistics of a call")
             if self._report is not None:
                 report = self._attempt_reports[started]
                 report.error, report.seconds = "", elapsed_s
