@@ -56,7 +56,7 @@ VARIABLES = {
     ),
     REGISTER_VARIABLE: (
         "On",
-        "`0`, `false`, `no` or `off` keeps hooks, clients and `waypost register` from registering.",
+        "`0`, `false`, `no` or `off` keeps hooks, clients and commands from registering.",
     ),
     TRAFFIC_VARIABLE: (
         "On",

@@ -40,6 +40,7 @@ PAGES = {
         "Registering servers",
         "Hooks that register a server and drain it when it stops. The hooks for aiohttp and gRPC "
         "are listed with their [clients](../python/calling.md).",
+        "instrument",
         modules="asgi wsgi gunicorn celery",
     ),
     "calling": Page(

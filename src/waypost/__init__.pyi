@@ -65,6 +65,7 @@ from waypost.integrations import otel as otel
 from waypost.integrations import requests as requests
 from waypost.integrations import urllib3 as urllib3
 from waypost.integrations import wsgi as wsgi
+from waypost.integrations._instrument import instrument
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.call_report import AttemptReport, CallReport, explain
 from waypost.integrations._outbound.call_request import CallRequest
@@ -183,6 +184,7 @@ __all__ = [
     "current_lane",
     "description_of",
     "explain",
+    "instrument",
     "lane",
 ]
 

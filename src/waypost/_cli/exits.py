@@ -17,7 +17,7 @@
     141  The output pipe was closed.
 
 Codes 64 to 74 follow BSD's sysexits(3), so a usage error cannot be mistaken for a lookup result (1
-or 2). ``waypost register -- CMD`` exits with the exit code of CMD.
+or 2). ``waypost run -- CMD`` exits with the exit code of CMD.
 """
 
 from typing import Final

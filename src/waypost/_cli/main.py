@@ -26,6 +26,7 @@ from waypost.errors import WaypostError, did_you_mean, redacted
 GROUPS: Final = {
     "Get started": {
         "serve": "waypost._cli.serve.command:serve",
+        "run": "waypost._cli.register.run:run",
         "demo": "waypost._cli.demo:demo",
         "ui": "waypost._cli.ui:ui",
         "doctor": "waypost._cli.doctor:doctor",

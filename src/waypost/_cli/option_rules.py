@@ -68,12 +68,16 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "export": (Excludes("--schema", "--namespace --server --data-dir --secret-file"),),
     "register": (
         Needs("--check-interval --check-timeout", "--check"),
-        Needs("--linger --stop-signal", "COMMAND"),
-        Excludes("--ttl=0", "--drain", unless="COMMAND"),
+        Excludes("--ttl=0", "--drain"),
     ),
     "resolve": (
         Needs("--policy", "--one"),
         Excludes("--at", "--one --lane --consistency --max-stale"),
+    ),
+    "run": (
+        Needs("--check-interval --check-timeout", "--check"),
+        Needs("--port --host --id --weight --tag --meta --ttl --check --mcp --a2a", "NAME"),
+        Needs("--drain --linger --stop-signal --load-from", "NAME"),
     ),
     "secure": (Alone("--back"),),
     "serve": (

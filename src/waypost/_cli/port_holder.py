@@ -8,8 +8,9 @@ The owner cannot be found if it belongs to another user.
 import contextlib
 import errno
 import socket
+import struct
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -72,7 +73,7 @@ def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
         return None
     targets = {f"socket:[{inode}]" for inode in inodes}
     for process in proc.iterdir():
-        if process.name.isdigit() and _holds(process, targets):
+        if process.name.isdigit() and not targets.isdisjoint(_open_files(process)):
             return PortHolder(int(process.name), _command_of(process))
     return None
 
@@ -115,6 +116,21 @@ def count_waiting(port: int) -> int:
     return sum(int(fields[_QUEUES].rpartition(":")[2], 16) for fields in _listening(port, _PROC))
 
 
+def listeners_of(pids: Iterable[int]) -> set[tuple[str, int]]:
+    """Return the TCP addresses on which some Linux processes listen."""
+    files = {file for pid in pids for file in _open_files(_PROC / str(pid))}
+    addresses: set[tuple[str, int]] = set()
+    for fields in _rows(_TCP, _PROC):
+        if fields[_STATE] == _LISTEN and f"socket:[{fields[_INODE]}]" in files:
+            digits, _, port = fields[_LOCAL].partition(":")
+            # The kernel prints an address as 32-bit numbers in the machine's byte order.
+            words = struct.iter_unpack("!I", bytes.fromhex(digits))
+            raw = b"".join(struct.pack("=I", *word) for word in words)
+            host = socket.inet_ntop(socket.AF_INET if len(raw) == 4 else socket.AF_INET6, raw)
+            addresses.add((host.removeprefix("::ffff:"), int(port, 16)))
+    return addresses
+
+
 def takes_datagrams(port: int) -> bool:
     """Return True if a UDP socket is bound to ``port``."""
     return bool(_sockets(port, _UDP, _PROC))
@@ -126,21 +142,23 @@ def _listening(port: int, proc: Path) -> list[list[str]]:
 
 def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
     """Return the fields of each /proc/net row that describes a socket bound to ``port``."""
+    return [row for row in _rows(tables, proc) if int(row[_LOCAL].rpartition(":")[2], 16) == port]
+
+
+def _rows(tables: tuple[str, ...], proc: Path) -> list[list[str]]:
     found: list[list[str]] = []
     for table in tables:
         with contextlib.suppress(OSError):
             lines = (proc / "net" / table).read_text("ascii").splitlines()[1:]
             found += [line.split() for line in lines]
-    return [fields for fields in found if int(fields[_LOCAL].rpartition(":")[2], 16) == port]
+    return found
 
 
-def _holds(process: Path, targets: set[str]) -> bool:
+def _open_files(process: Path) -> Iterator[str]:
     with contextlib.suppress(OSError):  # Skip a process that has exited or belongs to another user.
         for descriptor in (process / "fd").iterdir():
             with contextlib.suppress(OSError):
-                if str(descriptor.readlink()) in targets:
-                    return True
-    return False
+                yield str(descriptor.readlink())
 
 
 def _command_of(process: Path) -> str:

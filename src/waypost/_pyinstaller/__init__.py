@@ -14,6 +14,7 @@ from types import CodeType
 from typing import Any, Final, cast
 
 import waypost
+from waypost.integrations._instrument import clients, servers
 
 PACKAGE: Final = Path(__file__).parents[1]
 # The type stub of the package hides these two tables.
@@ -47,6 +48,10 @@ def modules_for(graph: Any) -> list[str]:
     # Also bundle an integration if its library is bundled, because its name may be computed.
     wanted = _WITHOUT_LIBRARY | words | modules
     needed = [f"waypost.integrations.{name}" for name in _INTEGRATIONS if name in wanted]
+    if "instrument" in words:
+        for package in clients, servers:
+            patches = (patch for library, patch in package.PATCHES.items() if library in modules)
+            needed += [f"{package.__name__}.{patch}" for patch in patches]
     if "ServiceConsumer" in words:
         needed.append("httpx2")
     if {"ServiceRegistry", "embedded"} <= words:

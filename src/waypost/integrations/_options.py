@@ -1,12 +1,14 @@
 """The options of the server hooks, and the run-time check for misspelled keyword arguments."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TypedDict
+from typing import Any, TypedDict
 
-from waypost._client.check import Check
+from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
+from waypost._client.check import Check, validate_checks
 from waypost._protocol.mcp_a2a.keys import Description
-from waypost.errors import did_you_mean
-from waypost.model import Health
+from waypost._protocol.readiness import REASONS, is_readiness_url
+from waypost.errors import Invalid, did_you_mean
+from waypost.model import HEALTHS, Health
 
 
 class ServeOptions(TypedDict, total=False):
@@ -75,6 +77,24 @@ class HookOptions(ServeOptions, total=False):
     """
 
     port: int
+
+
+def validate_hook_options(options: HookOptions) -> None:
+    """Raise an error for a wrong option now, because a hook's thread could only log it."""
+    check_options(options, HookOptions.__annotations__)
+    details: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
+    details.pop("registry", None)
+    if details.pop("drain", 0) < 0 or details.pop("linger", 0) < 0:
+        raise Invalid(
+            "The drain and linger options must not be negative. Pass a number of seconds, or 0.",
+            field="drain",
+        )
+    validate_types(**details)
+    validate_choice("health", details.get("health", "passing"), HEALTHS)
+    validate_tags(details.get("tags", ()))
+    validate_meta(details.get("meta"))
+    if any(is_readiness_url(each.http) for each in validate_checks(details.get("checks")) or ()):
+        raise Invalid(REASONS["circular"], field="checks")
 
 
 def check_options(options: Iterable[str], known: Collection[str]) -> None:

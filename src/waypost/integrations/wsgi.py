@@ -83,7 +83,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     if not is_callable_with(app, "environ", "start_response"):
         raise TypeError(
             f"{app!r} is not a WSGI application. Pass the application itself instead of its "
-            "factory, or run its server under 'waypost register'."
+            "factory, or run its server under 'waypost run'."
         )
     name = hooked_name(name, options)
     if name in registered_by_master:

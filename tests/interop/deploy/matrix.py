@@ -35,7 +35,7 @@ CLEAN_EXITS = (0, -signal.SIGTERM, 128 + signal.SIGTERM)
 """Some servers raise SIGTERM again after a graceful shutdown, and a wrapper reports that as 143."""
 _ANNOUNCEMENT = re.compile("(Waypost registered|Registered) orders/")
 _COMMAND_WARNING = re.compile("waypost: (?!Waiting up to)")
-"""Matches the messages of ``waypost register``, except for its progress during a shutdown."""
+"""Matches the messages of ``waypost run``, except for its progress during a shutdown."""
 _GATEWAY = "10.77.0.254"
 
 
@@ -89,7 +89,7 @@ async def _check_refusal(row: Row, fleet: Fleet) -> None:
 async def _check_restarts(row: Row, fleet: Fleet) -> None:
     async with _history(fleet) as history:
         await fleet.start(*fleet.ports)
-        if row.clients == CALLERS and not row.command.startswith("waypost register"):
+        if row.clients == CALLERS and not row.command.startswith("waypost run"):
             await _check_rejection(fleet, fleet.ports[0])
         async with traffic(fleet, row.clients, CALLS_PER_S) as calls:
             for port in fleet.ports * ROLLING_RESTARTS:

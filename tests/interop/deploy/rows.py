@@ -153,6 +153,6 @@ ROWS = [
         "Starlette",
         "uvicorn",
         "no hook",
-        f"waypost register orders --port 8000 -- {_UVICORN.replace('asgi', 'shop.asgi')}",
+        f"waypost run orders --port 8000 -- {_UVICORN.replace('asgi', 'shop.asgi')}",
     ),
 ]

@@ -1,4 +1,4 @@
-"""Tests with real llama.cpp servers under ``waypost register``, called through the OpenAI SDK."""
+"""Tests with real llama.cpp servers under ``waypost run``, called through the OpenAI SDK."""
 
 import asyncio
 import os
@@ -28,7 +28,7 @@ Stream = openai.AsyncStream[ChatCompletionChunk]
 
 def wrapped_server(model: Path) -> str:
     """Return a replica's command. The replica uses its port as the model name in responses."""
-    wrapper = "waypost register orders --port 8000 --load-from /metrics --drain 100s"
+    wrapper = "waypost run orders --port 8000 --load-from /metrics --drain 100s"
     server = [str(PROGRAM), *server_command(model, 8000)[1:], "--alias", "8000"]
     return f"env LLAMA_API_KEY={KEY} {wrapper} -- {shlex.join(server)} --log-disable"
 

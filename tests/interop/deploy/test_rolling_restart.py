@@ -1,4 +1,4 @@
-"""Test rolling restarts of web servers that run under ``waypost register``, with traffic."""
+"""Test rolling restarts of web servers that run under ``waypost run``, with traffic."""
 
 import asyncio
 import sys
@@ -82,11 +82,11 @@ def test_no_request_fails_while_every_instance_is_replaced(
 
 @contextmanager
 def _instance(cli: Cli, registry: str, server: str, port: int) -> Iterator[Process]:
-    """Run a server under ``waypost register``, and enter the block once it is registered."""
+    """Run a server under ``waypost run``, and enter the block once it is registered."""
     command = SERVERS[server].format(port=port).split()
     place = ["--host", "127.0.0.1", "--port", str(port), "--id", f"web-{port}"]
     with cli.start(
-        "register", "web", *place, "--", sys.executable, "-m", *command, server=registry
+        "run", "web", *place, "--", sys.executable, "-m", *command, server=registry
     ) as running:
         running.wait_for_stderr("Registered web/")
         yield running

@@ -137,7 +137,7 @@ async def test_load_report_warns_of_a_failing_instance(server: str) -> None:
 
 
 async def test_model_server_with_a_queue_gets_less_weight() -> None:
-    command = "waypost register orders --port 8000 --load-from /8000 -- python -m http.server 8000"
+    command = "waypost run orders --port 8000 --load-from /8000 -- python -m http.server 8000"
     async with fleet(command, 2) as replicas:
         for port, waiting in zip(replicas.ports, (0, 40), strict=True):
             (replicas.folder / str(port)).write_text(

@@ -106,7 +106,7 @@ def start_chain(staging: Staging, otel_path: str, stack: ExitStack) -> dict[str,
             command.append("--no-access-log")
             env |= {"TRACED": "1", "PYTHONPATH": otel_path} if index == 0 else {}
         elif service == "reviews":
-            command = [*WAYPOST, "register", service, "--port", port, "--", *reviews, port]
+            command = [*WAYPOST, "run", service, "--port", port, "--", *reviews, port]
         elif service == "mailer":
             command += ["--concurrency", "2", "--pool", "threads" if lane else "prefork"]
             command += ["--without-mingle", "--without-gossip", "--prefetch-multiplier", "64"]

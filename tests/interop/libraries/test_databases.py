@@ -105,7 +105,7 @@ def database(request: pytest.FixtureRequest) -> Any:
 
 def servers_of(database: Any) -> Any:
     """Start a registry for two servers. A fleet's service is named "orders"."""
-    command = PAGE.command(f"waypost register {database.name} ")
+    command = PAGE.command(f"waypost run {database.name} ")
     command = command.replace(database.name, "orders", 1).replace(str(database.port), "8000")
     return empty_fleet(database.command(command), 2)
 

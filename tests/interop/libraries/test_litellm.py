@@ -52,7 +52,7 @@ def packages() -> Path:
 def server(tmp_path_factory: pytest.TempPathFactory) -> str:
     write_model(model := tmp_path_factory.mktemp("model") / "model.gguf")
     command = [from_conda("llama-server", "llama.cpp=*=cpu*"), *server_command(model, 8000)[1:]]
-    return f"waypost register orders --port 8000 --load-from /metrics -- {shlex.join(command)}"
+    return f"waypost run orders --port 8000 --load-from /metrics -- {shlex.join(command)}"
 
 
 @asynccontextmanager

@@ -244,7 +244,7 @@ def test_wrapped_program_is_registered_once_the_grant_is_added(
     assert cli.run(*allow, server=admin).code == 0
     assert cli.run("secure", "--enforce", server=admin).code == 0
     port = open_server.rpartition(":")[2]  # Any port that accepts connections will do.
-    register = ("register", "web", "--port", port, "--json", "--", "sleep", "3600")
+    register = ("run", "web", "--port", port, "--json", "--", "sleep", "3600")
 
     with cli.start(*register, server=f"{TOKEN}@{open_server}") as wrapper:
         wrapper.wait_for_stderr("will be retried")

@@ -61,7 +61,7 @@ def test_program_that_ends_unasked_and_unsuccessfully_has_crashed(
 ) -> None:
     port, flag = str(free_port()), tmp_path / "end"
     program = sys.executable, "-c", SERVER + end, port, str(flag)
-    with cli.start("register", name, "--port", port, "--", *program, server=admin) as wrapper:
+    with cli.start("run", name, "--port", port, "--", *program, server=admin) as wrapper:
         poll_until(lambda: describe(cli, admin, name).get("state") == "healthy")
         if end:
             flag.touch()

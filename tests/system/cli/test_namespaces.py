@@ -77,7 +77,7 @@ def test_apply_uses_the_namespace_of_the_identity(cli: Cli, admin: str) -> None:
 
 def test_register_passes_the_namespace_to_its_program(cli: Cli, admin: str) -> None:
     program = "--", sys.executable, "-m", "waypost", "whoami"
-    result = cli.spawn("register", "web", "--port=1", "--namespace=prod", *program, server=admin)
+    result = cli.spawn("run", "web", "--port=1", "--namespace=prod", *program, server=admin)
 
     assert result.json["namespace"] == "prod"
 

@@ -25,7 +25,9 @@ serve: --config --name --memory --host --native-port --http-port --insecure --cl
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
     --tokens-from --xds-port --check-allow --public-name --verbose --namespace
 leave: --http-port
-register: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
+register: --port --host --id --weight --tag --meta --zone --version --ttl --drain
+    --check --check-interval --check-timeout --mcp --a2a --load-from --lane
+run: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
     --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from --lane
 resolve: --one --policy --health --tag --zone --meta --consistency --max-stale --at --lane
 list services: --site
@@ -114,7 +116,7 @@ def test_rules_name_only_existing_options() -> None:
         ("audit --compare --by ann", "--by"),
         ("cluster switch --engine raft --etcd-prefix /a", "--etcd-prefix"),
         ("register a --port 1 --check-interval 1s", "--check-interval"),
-        ("register a --port 1 --linger 0", "--linger"),
+        ("run --linger 0 -- no-such-program", "--linger"),
         ("register a --port 1 --ttl 0 --drain 1s", "--drain"),
         ("resolve a --at 1m --consistency linearizable", "--consistency"),
         ("resolve a --meta k=1 --meta k=2", "--meta"),

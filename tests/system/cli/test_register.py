@@ -1,4 +1,4 @@
-"""Tests for ``waypost register``, with and without a program to wrap."""
+"""Tests for ``waypost register``, and for the registration by the wrapper of ``waypost run``."""
 
 import json
 import os
@@ -58,7 +58,7 @@ class Program:
 
     def arguments(self, name: str, behavior: str = "graceful") -> list[str]:
         command = [sys.executable, str(self.script), str(self.port), str(self.report), behavior]
-        return ["register", name, "--id", "p1", "--port", str(self.port), "--", *command]
+        return ["run", name, "--id", "p1", "--port", str(self.port), "--", *command]
 
     def output_lines(self) -> list[list[str]]:
         text = self.report.read_text() if self.report.exists() else ""
@@ -289,7 +289,7 @@ def test_program_that_never_listens_is_never_registered(
 ) -> None:
     with registry.watch("never") as watch:
         watch.ready()
-        arguments = ("register", "never", "--port", "1", "--", "sh", "-c", "exit 3")
+        arguments = ("run", "never", "--port", "1", "--", "sh", "-c", "exit 3")
         result = cli.spawn(*arguments, server=server)
         registry.register("never", id="later", host="127.1.0.1", port=1, ttl=0)
 
@@ -354,7 +354,7 @@ def test_program_starts_before_the_registry_is_reachable(cli: Cli, program: Prog
 def test_unrunnable_program_is_reported(
     cli: Cli, server: str, command: str, code: int, message: str
 ) -> None:
-    refused = cli.spawn("register", "web", "--port", "1", "--", command, server=server)
+    refused = cli.spawn("run", "web", "--port", "1", "--", command, server=server)
 
     assert refused.code == code
     assert message in refused.err

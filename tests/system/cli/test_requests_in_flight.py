@@ -1,4 +1,4 @@
-"""Tests for how ``waypost register -- CMD`` finds the requests in flight and waits for them."""
+"""Tests for how ``waypost run -- CMD`` finds the requests in flight and waits for them."""
 
 import os
 import signal
@@ -55,7 +55,7 @@ def set_metrics(folder: Path, status: int, running: int = 0) -> None:
 @contextmanager
 def wrapped(cli: Cli, server: str, folder: Path, *options: str) -> Iterator[Wrapped]:
     port = free_port()
-    arguments = ("register", "slow", "--host", "127.0.0.1", "--port", str(port), "--linger", "0")
+    arguments = ("run", "slow", "--host", "127.0.0.1", "--port", str(port), "--linger", "0")
     command = (sys.executable, "-c", PROGRAM, str(port), str(folder))
     with cli.start(
         *arguments, "--drain", "100s", *options, "--", *command, server=server

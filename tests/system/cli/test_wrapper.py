@@ -1,4 +1,4 @@
-"""Tests for signals and process lifetimes under ``waypost register -- CMD``."""
+"""Tests for signals and process lifetimes under ``waypost run -- CMD``."""
 
 import json
 import os
@@ -116,7 +116,7 @@ class Program:
 
     def arguments(self, name: str, behavior: str, *options: str) -> list[str]:
         place = ("--host", "127.0.0.1", "--port", str(self.port), "--id", "p1")
-        return ["register", name, *place, *options, "--", *self.command(behavior)]
+        return ["run", name, *place, *options, "--", *self.command(behavior)]
 
     def output_lines(self) -> list[str]:
         return self.report.read_text().splitlines() if self.report.exists() else []

@@ -115,7 +115,7 @@ def test_register_command_passes_the_lane_to_its_program(staging: Staging) -> No
         "-c",
         f"echo $WAYPOST_LANE; exec {sys.executable} -m http.server -b 127.0.0.1 {port}",
     )
-    arguments = "register", "ratings", "--port", str(port), "--lane", "pr-7"
+    arguments = "run", "ratings", "--port", str(port), "--lane", "pr-7"
     with staging.cli.start(
         *arguments, "--", *program, server=staging.token("ann"), own_group=True
     ) as command:

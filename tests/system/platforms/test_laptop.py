@@ -315,7 +315,7 @@ def test_registered_program_ends_with_its_wrapper(machine: Machine, ending: str)
     # Unlike http.server, this server does not look up the machine's name, which is slow on macOS.
     server = f"import socket\ns = socket.create_server(('127.0.0.1', {port}))\nwhile 1: s.accept()"
     options = ("--port", str(port), "--json", "--linger", "0")
-    wrapper = machine.waypost("register", "web", *options, "--", sys.executable, "-c", server)
+    wrapper = machine.waypost("run", "web", *options, "--", sys.executable, "-c", server)
     wrapper.wait_for_event("registered")
 
     if ending == "kill":
@@ -328,12 +328,13 @@ def test_registered_program_ends_with_its_wrapper(machine: Machine, ending: str)
     poll_until(lambda: not accepts(port), "the program has exited")
 
 
-def test_wrapper_exits_with_the_code_of_its_program(machine: Machine) -> None:
+@pytest.mark.parametrize("name", [(), ("web",)])
+def test_run_exits_with_the_code_of_its_program(machine: Machine, name: tuple[str, ...]) -> None:
     machine.serve()
-    register = ("register", "web", "--port", "9", "--")
+    run = ("run", *name, "--")
 
-    machine.waypost(*register, sys.executable, "-c", "raise SystemExit(7)").finish(7)
-    machine.waypost(*register, "no-such-program").finish(127)
+    machine.waypost(*run, sys.executable, "-c", "raise SystemExit(7)").finish(7)
+    machine.waypost(*run, "no-such-program").finish(127)
 
 
 @only_on_windows
@@ -342,7 +343,7 @@ def test_wrapper_exits_with_the_code_of_its_program(machine: Machine) -> None:
     [
         "serve --check-scripts",
         "status --data-dir .",
-        "register web --port 9 --stop-signal QUIT -- nginx",
+        "run web --stop-signal QUIT -- nginx",
     ],
 )
 def test_unix_only_option_is_explained(machine: Machine, arguments: str) -> None:

@@ -155,9 +155,9 @@ async def test_unregistered_hook_in_a_lane_accepts_the_calls_to_an_override(
         assert target_check.rejected_target("orders~fix-42", "staging/ratings@localhost:9", 9)
 
 
-def test_register_command_only_runs_its_program(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_command_only_runs_its_program(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WAYPOST_REGISTER", "0")
-    command = [sys.executable, "-m", "waypost", "register", "web", "--server", "127.0.0.1:1"]
+    command = [sys.executable, "-m", "waypost", "run", "web", "--server", "127.0.0.1:1"]
     program = [sys.executable, "-c", "import time; time.sleep(600)"]
 
     with Process([*command, "--port", "1", "--", *program]) as process:

@@ -54,7 +54,7 @@ Longer lines are truncated, so that a JSON response does not fill the screen.
 NEXT: Final = """
 Next steps:
   waypost serve                            Serve all APIs except xDS on their default ports
-  waypost register orders --port 8000 -- python3 -m http.server 8000
+  waypost run orders -- python3 -m http.server 8000
   dig @127.0.0.1 -p 8600 SRV orders.service.waypost                     DNS
   curl 'http://127.0.0.1:8500/v1/health/service/orders?passing'         Consul
   curl http://127.0.0.1:8500/v0.1/servers                               MCP registry

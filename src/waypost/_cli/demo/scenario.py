@@ -53,7 +53,7 @@ ROLLBACK_S_MAX: Final = 60.0
 NEXT: Final = """
 Next steps:
   waypost serve --data-dir ./registry          Start your own registry
-  waypost register web --port 8000 -- CMD      Run and register a program
+  waypost run web -- CMD                       Run and register a program
   waypost watch                                Watch instances change
   waypost --help                               List all commands"""
 

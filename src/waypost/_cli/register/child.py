@@ -1,4 +1,4 @@
-"""Control of the program that ``waypost register -- CMD`` runs.
+"""Control of the program that ``waypost run -- CMD`` runs.
 
 The program runs in its own process group, so Ctrl-C reaches it only when the wrapper forwards the
 signal after draining the instance. Under POSIX job control, a background process group cannot read
@@ -18,6 +18,7 @@ from typing import Final, Protocol
 
 from waypost._cli.port_holder import count_waiting, takes_datagrams
 from waypost._cli.register.supervisor import START, adopt_orphans, kill_children
+from waypost._cli.terminal import warn
 from waypost._client.host_names import server_names, try_each
 
 NOT_FOUND: Final = 127
@@ -188,6 +189,15 @@ async def start_program(
         number = int(numbers[0])
         raise OSError(number, os.strerror(number))
     return _SupervisedProgram(reader, writer, goes_on)
+
+
+def report_failed_start(program: str, error: OSError) -> int:
+    """Print why a program cannot be run, and return the exit code that a shell would use."""
+    if isinstance(error, FileNotFoundError):
+        warn(f"Cannot run {program!r} (command not found). Check the name and $PATH.")
+        return NOT_FOUND
+    warn(f"Cannot run {program!r} ({(error.strerror or str(error)).lower()}).")
+    return NOT_EXECUTABLE
 
 
 def _ignore_supervisor() -> None:

@@ -1,6 +1,6 @@
-"""The supervisor process, which stops the program if ``waypost register`` is killed.
+"""The supervisor process, which stops the program if ``waypost run`` is killed.
 
-    waypost register (the wrapper) ── supervisor ── program ── the program's descendants
+    waypost run (the wrapper) ── supervisor ── program ── the program's descendants
 
 A killed wrapper cannot clean up, so the wrapper forks a supervisor to be the program's parent. The
 supervisor forwards signals and reports the program's exit status. When the wrapper's end of their
@@ -30,7 +30,7 @@ from typing import Final, NoReturn
 
 START: Final = 0
 END_S_MAX: Final = 5.0
-"""The grace period between SIGTERM and SIGKILL if ``waypost register`` dies before the program.
+"""The grace period between SIGTERM and SIGKILL if ``waypost run`` dies before the program.
 
 The period is short, because the program is no longer registered and its replacement will need the
 same port.
@@ -226,13 +226,16 @@ def _send(kill: Callable[[int, int], None], pid: int, number: int) -> None:
 
 
 def _children() -> list[int]:
-    """Return the pids of this process's children, read from Linux's /proc."""
-    found: list[int] = []
+    return [pid for pid, parent in parents().items() if parent == os.getpid()]
+
+
+def parents() -> dict[int, int]:
+    """Return the parent of each process, read from Linux's /proc."""
+    found: dict[int, int] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # Skip a process that exits during the scan.
             _, parent, *_ = stat.read_bytes().rpartition(b")")[2].split()
-            if int(parent) == os.getpid():
-                found.append(int(stat.parent.name))
+            found[int(stat.parent.name)] = int(parent)
     return found
 
 

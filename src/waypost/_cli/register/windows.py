@@ -1,4 +1,4 @@
-"""Control of the program that ``waypost register -- CMD`` runs on Windows.
+"""Control of the program that ``waypost run -- CMD`` runs on Windows.
 
 Windows has neither ``fork`` nor SIGTERM. The program runs in its own process group, which ignores
 Ctrl-C, and receives Ctrl-Break after the drain. A job object takes the place of the supervisor:
@@ -79,6 +79,19 @@ async def start_program(command: Sequence[str], env: Mapping[str, str]) -> Windo
         creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
     )
     return WindowsProgram(process)
+
+
+def run_in_foreground(command: Sequence[str], env: Mapping[str, str]) -> int:
+    """Run the program and return its exit code, because Windows has no ``exec``.
+
+    Raises:
+        OSError: The program cannot be run.
+    """
+    _end_descendants_at_exit()
+    for number in signal.SIGINT, signal.SIGBREAK:  # The console also sends them to the program.
+        signal.signal(number, lambda _number, _frame: None)
+    program = shutil.which(command[0]) or command[0]
+    return ctypes.c_int32(subprocess.call([program, *command[1:]], env={**os.environ, **env})).value
 
 
 def _end_descendants_at_exit() -> None:

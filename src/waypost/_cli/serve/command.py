@@ -485,7 +485,7 @@ def _examples(native: str) -> str:
     python = "python" if sys.platform == "win32" else "python3"
     return (
         "Try these commands in other terminals:\n"
-        f"  waypost register web --port 8000{server} -- {python} -m http.server 8000\n"
+        f"  waypost run web --port 8000{server} -- {python} -m http.server 8000\n"
         f"  waypost resolve web{server}\n"
         f"  waypost watch web{server}\n"
     )

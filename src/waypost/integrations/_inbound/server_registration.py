@@ -17,8 +17,7 @@ from typing import Any, Final, TypeVar
 
 from waypost._client import consumer_name
 from waypost._client.application import SafeLogger
-from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
-from waypost._client.check import validate_checks
+from waypost._client.arguments import validate_types
 from waypost._client.core import open_core
 from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.lanes import name_in_lane
@@ -45,7 +44,7 @@ from waypost._client.registry import Registry, core_of
 from waypost._client.tasks import supervise, supervise_blocking
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, is_readiness_url
+from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState
 from waypost.errors import Invalid, WaypostError
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import Listening, why_unverified
@@ -59,8 +58,9 @@ from waypost.integrations._inbound.workers import (
     join_workers,
     supervisor_id,
 )
-from waypost.integrations._options import HookOptions, check_options
-from waypost.model import HEALTHS, Instance, split_lane, validate_service
+from waypost.integrations._instrument.launch import claim
+from waypost.integrations._options import HookOptions, validate_hook_options
+from waypost.model import Instance, split_lane, validate_service
 from waypost.model._limits import META_PAIRS_MAX
 
 _T = TypeVar("_T")
@@ -118,7 +118,7 @@ class ServerRegistration:
         self, name: str, meter: LoadMeter | None, options: HookOptions, *, protocol: str = "http"
     ) -> None:
         refuse_eventlet()
-        check_options(options, HookOptions.__annotations__)
+        validate_hook_options(options)
         self.name = hooked_name(name, options)
         """The name under which the server is registered, which includes its lane."""
         self._service = validate_service(self.name)
@@ -128,24 +128,9 @@ class ServerRegistration:
         registry: str | None = details.pop("registry", None)
         drain: float = details.pop("drain", DRAIN_S)
         linger: float = details.pop("linger", LINGER_S)
-        if drain < 0 or linger < 0:
-            raise Invalid(
-                "The drain and linger options must not be negative. Pass a number of "
-                "seconds, or 0.",
-                field="drain",
-            )
-        # Validate now, because errors on the background thread would only be logged.
         # None selects the default, as in version=os.environ.get("VERSION").
         self.details = {key: value for key, value in details.items() if value is not None}
         self.details["version"] = details.get("version") or os.environ.get(VERSION_VARIABLE, "")
-        validate_types(**self.details)
-        validate_choice("health", details.get("health", "passing"), HEALTHS)
-        validate_tags(details.get("tags", ()))
-        validate_meta(details.get("meta"))
-        if any(
-            is_readiness_url(each.http) for each in validate_checks(details.get("checks")) or ()
-        ):
-            raise Invalid(REASONS["circular"], field="checks")
         consumer_name.served.append(self._service)
         self._hooked = HookedService(self._service, self.host, options.get("port"))
         self._meter, self._address, self._protocol = meter, registry, protocol
@@ -204,6 +189,7 @@ class ServerRegistration:
         options = self._options()
         if options is None or self.is_running:
             return
+        claim(split_lane(self._service)[0])
 
         def run() -> None:
             while (found := self._retry(partial(self._search, find))) is not None and serve(found):

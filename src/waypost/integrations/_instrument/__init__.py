@@ -3,26 +3,65 @@
 ``waypost run`` calls ``instrument`` before the program starts. Each module in ``clients`` and
 ``servers`` has a function ``install``, which runs when the program imports its library. Those
 modules only connect a library to the existing adapter or hook.
+
+Every process of the program imports this package, possibly before gevent patches the standard
+library. It must not import ``ssl`` or ``asyncio``, start a thread or open a connection.
 """
 
-from typing import TYPE_CHECKING, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from waypost.integrations._instrument import clients, servers
-from waypost.integrations._instrument.patches import install_on_import
+from waypost.integrations._instrument.patches import install_on_import, warn
 
 if TYPE_CHECKING:
     from waypost.integrations._options import HookOptions
+
+_names: list[str] = []
+_options: dict[str, Any] = {}
+"""The options of all calls so far. The patches read them when a server starts."""
 
 
 def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> None:
     """Call hosts that end in ``.waypost`` by name, and register the server in this process.
 
+    This function does for one process what ``waypost run`` does for a program. Call it before the
+    server starts. A later call can add a name and options. If it contradicts an earlier call or
+    ``waypost run``, it logs a warning and the earlier value stays.
+
     Args:
         name: The service name. Without it, nothing is registered.
         **options: ``registry``, and the other options of the server hooks. See ``HookOptions``.
+
+    Raises:
+        Invalid: The service name or the value of an option is malformed.
+        TypeError: An option is unknown, or needs a name.
     """
+    if name is not None or options:
+        from waypost.integrations._options import validate_hook_options
+        from waypost.model import validate_service
+
+        validate_hook_options(options)
+        if name is not None:
+            validate_service(name)
+        elif unused := sorted(options.keys() - {"registry"}):
+            raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
+    install_patches(name, {key: value for key, value in options.items() if value is not None})
+
+
+def install_patches(name: str | None, options: dict[str, Any]) -> None:
+    """Install the patches for valid arguments of ``instrument``."""
+    ignored = [key for key, value in options.items() if _options.setdefault(key, value) != value]
+    registry = _options.setdefault("registry", None)
     for library, patch in clients.PATCHES.items():
-        install_on_import(library, f"{clients.__name__}.{patch}", options.get("registry"))
+        install_on_import(library, f"{clients.__name__}.{patch}", registry)
     if name is not None:
+        _names.append(name)
+        if name != _names[0]:
+            ignored.append("name")
         for library, patch in servers.PATCHES.items():
-            install_on_import(library, f"{servers.__name__}.{patch}", name, options)
+            install_on_import(library, f"{servers.__name__}.{patch}", name, _options)
+    if ignored:
+        warn(
+            f"waypost.instrument() cannot change {', '.join(ignored)}. Pass the new value to the "
+            "first call or to 'waypost run', and restart the process."
+        )

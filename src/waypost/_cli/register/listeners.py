@@ -1,0 +1,60 @@
+"""Finds the address on which the wrapper's program listens, if there is no ``--port``."""
+
+import asyncio
+import contextlib
+import os
+import sys
+from ipaddress import ip_address
+from time import monotonic
+from typing import Final
+
+from waypost._cli.port_holder import listeners_of
+from waypost._cli.register.supervisor import parents
+from waypost._cli.terminal import warn
+
+_LOOK_S: Final = 0.3
+"""The time between two looks, which must agree, because a program opens its ports one by one."""
+_SLOW_LOOK_S: Final = 2.0
+"""The interval after a warning. A look reads all processes, and the search may never end."""
+
+
+async def find_address(warn_after_s: float) -> tuple[str | None, int]:
+    """Wait until the program listens on exactly one port. The host is None for all addresses."""
+    began_s, warned = monotonic(), ""
+    previous: list[int] = []
+    while True:
+        listeners, problem = _listeners(), ""
+        ports = sorted({port for _, port in listeners})
+        if ports == previous and len(ports) == 1:
+            host = min(
+                (ip_address(host) for host, _ in listeners),
+                key=lambda each: (not each.is_unspecified, each.is_loopback, each.version),
+            )
+            return None if host.is_unspecified else str(host), ports[0]
+        if ports == previous and ports:
+            problem = f"it listens on the ports {', '.join(map(str, ports))}"
+        elif not ports and monotonic() > began_s + warn_after_s:
+            problem = "none of its processes is known to listen on a TCP port"
+        if problem and problem != warned:
+            warn(f"The program is not registered yet, because {problem}. Choose one with --port.")
+            warned = problem
+        previous = ports
+        await asyncio.sleep(_SLOW_LOOK_S if problem else _LOOK_S)
+
+
+def _listeners() -> set[tuple[str, int]]:
+    """Return the TCP addresses on which the descendants of this process listen."""
+    if sys.platform != "linux":
+        import psutil
+
+        addresses: set[tuple[str, int]] = set()
+        for process in psutil.Process().children(recursive=True):
+            with contextlib.suppress(psutil.Error):
+                for each in process.net_connections("tcp"):
+                    if each.status == psutil.CONN_LISTEN:
+                        addresses.add((each.laddr.ip, each.laddr.port))
+        return addresses
+    parent_of, family = parents(), [os.getpid()]
+    for member in family:
+        family.extend(pid for pid, parent in parent_of.items() if parent == member)
+    return listeners_of(family[1:])

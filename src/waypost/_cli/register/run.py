@@ -1,0 +1,156 @@
+"""The ``waypost run`` command, which gives a program the hooks and adapters.
+
+Every Python process of the program is instrumented through ``sitecustomize``. The command replaces
+itself with the program if there is nothing to register, or if ``detect`` finds a server that has a
+hook. Otherwise, it stays as the wrapper.
+"""
+
+import os
+import signal
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import click
+import msgspec
+
+from waypost._cli import client_calls
+from waypost._cli.options import Word, duration, is_given
+from waypost._cli.register import child
+from waypost._cli.register.command import instance_details, instance_options
+from waypost._cli.register.detect import parse_python
+from waypost._cli.register.provider import Provider
+from waypost._cli.terminal import warn
+from waypost._client.lanes import LANE_VARIABLE
+from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
+from waypost._client.options import (
+    ADDRESS_VARIABLE,
+    VERSION_VARIABLE,
+    ZONE_VARIABLE,
+    connect_options,
+)
+from waypost.integrations._instrument.launch import (
+    ARGUMENTS_VARIABLE,
+    WRAPPER_VARIABLE,
+    python_path,
+)
+
+STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
+_VARIABLES: Final = {"lane": LANE_VARIABLE, "zone": ZONE_VARIABLE, "version": VERSION_VARIABLE}
+"""These options are passed as variables, so that they also apply to the program's own clients."""
+
+
+class _RunCommand(click.Command):
+    """Splits the arguments at ``--``. Click alone would take the program for the optional NAME."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:end])
+        ctx.params["command"] = command = tuple(args[end + 1 :])
+        if (rest or not any(command[:1])) and not ctx.resilient_parsing:
+            ctx.fail("Put the program after --, as in 'waypost run orders -- uvicorn orders:app'.")
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "-- CMD..."]
+
+
+@click.command(
+    cls=_RunCommand,
+    short_help="Run a program that serves or calls services.",
+    context_settings={"allow_extra_args": True},
+)
+@click.argument("name", required=False)
+@click.option(
+    "--port", type=int, help="The port to register. [default: the one that the program listens on]"
+)
+@click.option(
+    "--linger",
+    type=duration,
+    default="500ms",
+    show_default=True,
+    help="The minimum time that the program keeps running after the drain, to serve "
+    "clients that poll (see docs/how-to/instances.md).",
+)
+@click.option(
+    "--stop-signal",
+    type=Word(STOP_SIGNALS, case_sensitive=False),
+    metavar="SIGNAL",
+    help="The signal that stops the program gracefully, if not TERM. Use QUIT for nginx and "
+    "php-fpm, or WINCH for Apache.",
+)
+@instance_options
+def run(
+    name: str | None,
+    command: tuple[str, ...],
+    drain: float,
+    linger: float,
+    stop_signal: str | None,
+    load_from: str,
+    namespace: str | None,
+    server: str,
+    **options: Any,
+) -> int | None:
+    """Run the program CMD, and register it as an instance of the service NAME.
+
+    The instance is registered once it accepts connections, and drained before the program stops. A
+    Python program can also call hosts such as orders.waypost. Without NAME, it only calls.
+
+    A supported Python server gets its hook, with the hook's default for --drain. For any other
+    program, and with --load-from or --stop-signal, this command registers the instance itself.
+
+    \b
+    Exit codes: that of the program, 128 + N if it was killed by signal N,
+    or 126 or 127 if it cannot be run.
+    """
+    if stop_signal is not None and sys.platform == "win32":
+        raise click.UsageError(
+            "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
+            "--stop-signal."
+        )
+    details = instance_details(**options)
+    env = _environment(server, namespace, details)
+    if (python := parse_python(command)) and python.skips_sitecustomize:
+        warn(
+            "With -I, -E or -S, Python runs without hooks and cannot call services by name. Remove "
+            "the option, or call waypost.instrument() in the program."
+        )
+    if name is None:
+        return _replace(command, env)
+    provider = Provider(name, namespace, details, drain_s=drain, load_from=load_from)
+    provider.validate()
+    env["WAYPOST_SERVICE"] = name
+    if not (load_from or stop_signal):
+        values = details | {"drain": drain, "linger": linger}
+        chosen = {key: values[key] for key in values if is_given(key) and key not in _VARIABLES}
+        env[ARGUMENTS_VARIABLE] = msgspec.json.encode([name, chosen]).decode()
+        if python and python.find_server():
+            connect_options(server)  # A hook would only log an invalid address.
+            return _replace(command, env)
+    provider.wrap(command, env, stop_signal, linger)
+    client_calls.log_warnings()
+    return client_calls.run(provider.run(server), f"register {name!r}", server)
+
+
+def _environment(server: str, namespace: str | None, details: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables to add to the program's environment."""
+    env = {variable: details[key] for key, variable in _VARIABLES.items() if details[key]}
+    if namespace is not None:  # The program finds any other source by itself.
+        env[NAMESPACE_VARIABLE] = namespace or NO_NAMESPACE
+    # An enclosing 'waypost run' may have set these two.
+    env[ARGUMENTS_VARIABLE] = env[WRAPPER_VARIABLE] = ""
+    return env | {ADDRESS_VARIABLE: server, "PYTHONPATH": python_path()}
+
+
+def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:
+    """Replace this process with the program. Return an exit code on Windows or after an error."""
+    try:
+        if sys.platform == "win32":
+            from waypost._cli.register.windows import run_in_foreground
+
+            return run_in_foreground(command, env)
+        for number in signal.SIGPIPE, signal.SIGXFSZ:  # Python ignores them, which is inherited.
+            signal.signal(number, signal.SIG_DFL)
+        os.execvpe(command[0], list(command), {**os.environ, **env})
+    except OSError as error:
+        return child.report_failed_start(command[0], error)

@@ -1,0 +1,1 @@
+"""The directory that ``waypost run`` puts on PYTHONPATH. It must contain no other module."""

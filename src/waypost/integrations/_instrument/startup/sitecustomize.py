@@ -1,0 +1,43 @@
+"""Instruments each Python process under ``waypost run``, which puts this directory on PYTHONPATH.
+
+Any interpreter may run this file, so its syntax is also valid in Python 2.7.
+"""
+
+import os
+import sys
+
+
+def _run_next():
+    # type: () -> None
+    """Run the ``sitecustomize`` that this one hides, and let it take this one's place."""
+    here = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [each for each in sys.path if os.path.abspath(each) != here]
+    own = sys.modules.pop("sitecustomize")
+    try:
+        __import__("sitecustomize")
+    except ImportError as error:
+        if getattr(error, "name", "sitecustomize") != "sitecustomize":
+            raise
+    finally:
+        sys.modules.setdefault("sitecustomize", own)
+        _instrument()  # Afterward, because the other file may add Waypost to sys.path.
+
+
+def _instrument():
+    # type: () -> None
+    try:
+        from waypost.integrations._instrument.launch import instrument_program
+
+        instrument_program()
+    except Exception as error:
+        if os.environ.get("_WAYPOST_WARNED") != sys.executable:
+            os.environ["_WAYPOST_WARNED"] = sys.executable  # Workers do not repeat the warning.
+            sys.stderr.write(
+                "waypost: %s cannot load Waypost (%s), so it runs without hooks and cannot call "
+                "services by name. Install Waypost for it, with Python 3.11 or later.\n"
+                % (sys.executable, error)
+            )
+
+
+if __name__ == "sitecustomize":
+    _run_next()
