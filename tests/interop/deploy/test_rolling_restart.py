@@ -1,4 +1,4 @@
-"""Test rolling restarts of web servers that run under ``waypost run``, with traffic."""
+"""Test rolling restarts of web servers that the wrapper registers, with traffic."""
 
 import asyncio
 import sys
@@ -85,6 +85,7 @@ def _instance(cli: Cli, registry: str, server: str, port: int) -> Iterator[Proce
     """Run a server under ``waypost run``, and enter the block once it is registered."""
     command = SERVERS[server].format(port=port).split()
     place = ["--host", "127.0.0.1", "--port", str(port), "--id", f"web-{port}"]
+    place += ["--stop-signal", "TERM"]  # This option selects the wrapper instead of the hook.
     with cli.start(
         "run", "web", *place, "--", sys.executable, "-m", *command, server=registry
     ) as running:

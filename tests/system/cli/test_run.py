@@ -1,0 +1,93 @@
+"""Tests for how ``waypost run`` starts a program, and for who registers it."""
+
+import shlex
+import signal
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+
+from tests.support.ports import free_port
+from tests.support.processes import Cli
+from waypost._client.blocking import BlockingRegistry
+
+HOOKED = """
+import os, sys, uvicorn
+from starlette.applications import Starlette
+
+print(os.getpid(), flush=True)
+uvicorn.run(Starlette(), port=int(sys.argv[1]))
+"""
+UNHOOKED = """
+import socket, sys
+
+listeners = [socket.create_server(("127.0.0.2", int(port))) for port in sys.argv[1:]]
+while True:
+    listeners[0].accept()
+"""
+
+
+def test_program_without_a_name_replaces_the_command(cli: Cli) -> None:
+    with cli.start("run", "--", "sh", "-c", "echo $$; kill -PIPE $$") as process:
+        result = process.wait()
+
+    assert (result.code, int(result.out), result.err) == (-signal.SIGPIPE, process.pid, "")
+
+
+def test_own_sitecustomize_runs_and_nothing_heavy_is_imported(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("OWN = 1")
+    env = {"PYTHONPATH": f"{tmp_path}:{cli.env.get('PYTHONPATH', '')}"}
+    code = "import sitecustomize, sys; print(sitecustomize.OWN, *sys.modules)"
+    result = cli.spawn("run", "web", "--check", "tcp", "--", sys.executable, "-c", code, env=env)
+
+    assert {"waypost", "asyncio", "ssl"} & set(result.out.split()) == {"waypost"}
+
+
+@pytest.mark.parametrize("has_launcher", [False, True])
+def test_hook_registers_instead_of_the_wrapper(
+    cli: Cli, server: str, registry: BlockingRegistry, has_launcher: bool
+) -> None:
+    name, command = f"hooked{has_launcher:d}", [sys.executable, "-c", HOOKED, str(free_port())]
+    if has_launcher:
+        command = ["sh", "-c", f"{shlex.join(command)}; true"]
+    options = "--tag", "a", "--version", "2"
+    with (
+        registry.watch(name) as watch,
+        cli.start("run", name, *options, "--", *command, server=server) as process,
+    ):
+        instance = next(watch).record.instance
+        process.wait_for_stderr("Waypost registered")
+        result = process.stop()
+
+        assert next(watch).record.health == "draining"
+    assert (instance.tags, instance.version) == (("a",), "2")
+    assert "Registered" not in result.err
+    assert (int(result.out.split()[0]) != process.pid) == has_launcher
+
+
+@pytest.mark.parametrize(("flag", "warning"), [("-u", "cannot load Waypost"), ("-I", "With -I")])
+def test_python_without_waypost_warns_once_and_is_registered(
+    cli: Cli, server: str, tmp_path: Path, flag: str, warning: str
+) -> None:
+    venv.create(tmp_path / "empty", symlinks=True)
+    port = free_port()
+    command = str(tmp_path / "empty/bin/python"), flag, "-c", UNHOOKED, str(port)
+    with cli.start("run", "bare", "--linger", "0", "--", *command, server=server) as process:
+        process.wait_for_stderr(f"at 127.0.0.2:{port} ")
+
+        assert process.stop().err.count(warning) == 1
+
+
+def test_ambiguous_port_is_not_guessed(cli: Cli, server: str) -> None:
+    ports = [str(each) for each in sorted((free_port(), free_port()))]
+    command = sys.executable, "-c", UNHOOKED, *ports
+    with cli.start("run", "two", "--", *command, server=server) as process:
+        process.wait_for_stderr(f"{', '.join(ports)}. Choose one with --port.")
+
+        assert "Registered" not in process.stop().err
+
+
+@pytest.mark.parametrize("line", ["run", "run web --", "run web uvicorn app:app"])
+def test_program_must_follow_two_dashes(cli: Cli, line: str) -> None:
+    assert "Put the program after --" in cli.run(*line.split()).err
