@@ -71,6 +71,8 @@ def test_python_without_waypost_warns_once_and_is_registered(
     cli: Cli, server: str, tmp_path: Path, flag: str, warning: str
 ) -> None:
     venv.create(tmp_path / "empty", symlinks=True)
+    (packages,) = tmp_path.glob("empty/lib/*/site-packages")  # PYTHONPATH may include Waypost.
+    (packages / "hide.pth").write_text("import sys; sys.modules['waypost'] = None")
     port = free_port()
     command = str(tmp_path / "empty/bin/python"), flag, "-c", UNHOOKED, str(port)
     with cli.start("run", "bare", "--linger", "0", "--", *command, server=server) as process:

@@ -179,7 +179,7 @@ def test_banner_warns_about_memory_and_suggests_commands(cli: Cli) -> None:
 
     assert shown.code == 0
     assert "in memory and is lost on restart. Use --data-dir" in shown.out
-    for command in ("register web", "resolve web", "watch web"):
+    for command in ("run web", "resolve web", "watch web"):
         assert f"  waypost {command}" in shown.out
     assert "--server 127.0.0.1:" in shown.out
     assert "(xDS)" not in shown.out

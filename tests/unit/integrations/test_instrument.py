@@ -51,6 +51,8 @@ def test_failed_patch_warns_once_and_the_import_succeeds() -> None:
     ("line", "source", "server"),
     [
         ("-um uvicorn app:app", "", "uvicorn"),
+        ("-m granian --interface=asgi app:app", "", "granian"),
+        ("-m granian app:app", "", ""),
         ("-m http.server", "", ""),
         ("-X dev app.py", "import uvicorn; uvicorn.run(app)", "uvicorn"),
         ("-Wignore -mapp", "from aiohttp import web; web.run_app(app)", "aiohttp"),

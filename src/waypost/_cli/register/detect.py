@@ -15,12 +15,13 @@ from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from typing import Final, NamedTuple
 
-_SERVER_COMMANDS: Final = ("uvicorn", "gunicorn", "granian", "hypercorn", "aiohttp.web")
+_SERVER_COMMANDS: Final = ("uvicorn", "gunicorn", "hypercorn", "aiohttp.web")
 _SUBCOMMANDS: Final = {
     "celery": {"worker"},
     "django": {"runserver"},
     "fastapi": {"run", "dev"},
     "flask": {"run"},
+    "granian": {"asgi", "asginl", "wsgi"},  # Its default interface, RSGI, has no hook.
 }
 """The arguments with which a program that imports the package starts a server."""
 _SERVER_CALLS: Final = {
@@ -112,6 +113,9 @@ def main() -> None:
 
 def server_of(flags: str, program: str, *arguments: str) -> str:
     """Return the package of the server that a program starts in this interpreter, or ""."""
+    given = {each.rpartition("=")[2] for each in arguments}
+    if "eventlet" in given:  # The hooks refuse it.
+        return ""
     if (name := Path(program).name) in _SERVER_COMMANDS:
         return name
     if "runserver" in arguments and find_spec("daphne"):  # It can replace Django's own server.
@@ -128,7 +132,7 @@ def server_of(flags: str, program: str, *arguments: str) -> str:
         calls |= set(_calls(tree))
         if packages & _OTHER_SERVERS or calls & _OTHER_CALLS:
             break
-        for table, used in (_SUBCOMMANDS, set(arguments)), (_SERVER_CALLS, calls):
+        for table, used in (_SUBCOMMANDS, given), (_SERVER_CALLS, calls):
             for package, words in table.items():
                 if package in packages and words & used:
                     return package
@@ -178,5 +182,7 @@ def _calls(tree: ast.AST) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
             names = ast.unparse(node.func).split(".")
+            if names[-1] == "Granian" and not re.search("(?i)[aw]sgi", ast.unparse(node)):
+                continue
             if len(names) != 2 or names[0] not in sys.stdlib_module_names:
                 yield names[-1]
