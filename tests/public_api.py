@@ -114,6 +114,7 @@ def annotations() -> Iterator[tuple[str, object]]:
     """Yield each annotation of the public functions, methods, properties and fields."""
     type_checking_imports = {
         "httpx2": httpx2,
+        "HookOptions": waypost.asgi.HookOptions,
         "BlockingRegistry": waypost.BlockingRegistry,
         "Registry": waypost.Registry,
         "RegistryContext": waypost.testing.RegistryContext,

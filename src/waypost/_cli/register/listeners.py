@@ -32,11 +32,11 @@ async def find_address(warn_after_s: float) -> tuple[str | None, int]:
             )
             return None if host.is_unspecified else str(host), ports[0]
         if ports == previous and ports:
-            problem = f"it listens on the ports {', '.join(map(str, ports))}"
+            problem = f"it has the ports {', '.join(map(str, ports))}. Choose one with --port."
         elif not ports and monotonic() > began_s + warn_after_s:
-            problem = "none of its processes is known to listen on a TCP port"
+            problem = "no TCP port was found. Unless it is still starting, pass --port."
         if problem and problem != warned:
-            warn(f"The program is not registered yet, because {problem}. Choose one with --port.")
+            warn(f"The program is not registered yet, because {problem}")
             warned = problem
         previous = ports
         await asyncio.sleep(_SLOW_LOOK_S if problem else _LOOK_S)
