@@ -8,30 +8,20 @@ Example::
 
 import ssl
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
-from functools import partial
-from typing import Any, Final, TypedDict, Unpack
+from typing import Any, TypedDict, Unpack
 
 import urllib3
-from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, Timeout
+from urllib3 import Retry, Timeout
 from urllib3.poolmanager import PoolKey
 
-from waypost._balance import TrackedEndpoint
 from waypost._client.lanes import mark_of
 from waypost.integrations._options import check_options
-from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
-from waypost.integrations._outbound.call_request import baggage_in, text_of, with_baggage
+from waypost.integrations._outbound.balancer import Balancer, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
-from waypost.integrations._outbound.route import Route
-from waypost.integrations._outbound.service_names import host_header
-from waypost.integrations._outbound.tls import as_called, with_scheme
-from waypost.integrations._outbound.urllib3_call import Urllib3Call
 from waypost.integrations._outbound.urllib3_connections import InstanceManager
-from waypost.integrations._outbound.urllib3_retry import run_with_retry
+from waypost.integrations._outbound.urllib3_pool import NamedPool
 
 __all__ = ["PoolManager", "PoolManagerOptions"]
-
-_NO_RETRY: Final = Retry(False)
 
 
 class PoolManagerOptions(TypedDict, total=False):
@@ -127,99 +117,10 @@ class PoolManager(urllib3.PoolManager):
             return super().connection_from_host(host, port, scheme, pool_kwargs)
         for manager in self._instance_pools.take_unused():
             manager.disconnect()
-        return _ServicePool(self, self._router, self._instance_pools, route, scheme, host, port)
+        defaults, pools = self.connection_pool_kw, self._instance_pools
+        return NamedPool(defaults, self.headers, self._router, pools, route, scheme, host, port)
 
     def clear(self) -> None:
         """Discard all connection pools, including those of instances."""
         super().clear()
         self._instance_pools.take_all()
-
-
-class _ServicePool(HTTPConnectionPool):
-    """A connection pool that represents a whole service and forwards requests to its instances.
-
-    urllib3 only sees the service name as the host, so redirects keep using that name.
-    """
-
-    def __init__(
-        self,
-        manager: PoolManager,
-        router: CallRouter,
-        instance_pools: InstancePools[InstanceManager],
-        route: Route,
-        scheme: str | None,
-        host: str,
-        port: int | None,
-    ) -> None:
-        self.router, self.instance_pools = router, instance_pools
-        self.manager, self.route, self.headers = manager, route, manager.headers
-        self.scheme, self.host, self.port, self.pool = scheme or "http", host, port, None
-
-    def urlopen(self, method: str, url: str, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
-        defaults = self.manager.connection_pool_kw
-        retries = Retry.from_int(options.pop("retries", None), default=defaults.get("retries"))
-        headers: Any = options.get("headers") or {}
-        options["headers"] = headers
-        timeout = options.pop("timeout", defaults.get("timeout"))
-        route, router = self.route, self.router
-        mark = mark_of(baggage_in(headers.items()), router.own_lane)
-        if mark is not None or route.service.is_marked:  # The pool may belong to another lane.
-            found = router.find(self.host, self.port, self.scheme or "http", mark)
-            route = found or router.route_to(self.host)
-        if mark is not None:
-            options["headers"] = urllib3.HTTPHeaderDict(
-                (text_of(name), text_of(value))
-                for name, value in with_baggage(headers.items(), mark.baggage)
-            )
-        new_call = partial(_PoolCall, self, route, method, url, timeout, options)
-        with mark or nullcontext():
-            response = run_with_retry(new_call, retries, method, url, options.get("body"))
-        if self.scheme == "https" and (location := response.get_redirect_location()):
-            response.headers["location"] = with_scheme(location, self.host, "https")
-        return response
-
-
-class _PoolCall(Urllib3Call[BaseHTTPResponse]):
-    status_field = "status"
-
-    def __init__(
-        self,
-        pool: _ServicePool,
-        route: Route,
-        method: str,
-        url: str,
-        timeout: object,
-        options: dict[str, Any],
-    ) -> None:
-        self._pool, self._method, self._url = pool, method, url
-        self.needs_tls = pool.scheme == "https"
-        self._timeout, self._options = timeout, options
-        super().__init__(pool.router, route, method, url, options["headers"], options.get("body"))
-
-    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> BaseHTTPResponse:
-        named, service, options = self._pool, self.route.service, self._options
-        manager = named.instance_pools.of(service, endpoint, named.host, named.port, self.needs_tls)
-        to = manager.destination
-        pool: HTTPConnectionPool = manager.connection_from_host(
-            named.host, named.port, named.scheme
-        )
-        if manager.host_header and "host" not in map(str.lower, options["headers"]):
-            headers = urllib3.HTTPHeaderDict(options["headers"], Host=manager.host_header)
-            options = options.copy()
-            options["headers"] = headers
-        timeout = self.prepare(endpoint, self._timeout, limit_s)
-        response = pool.urlopen(
-            self._method, self._url, retries=_NO_RETRY, timeout=timeout, **options
-        )
-        if to.is_renamed and (location := response.headers.get("location")):
-            scheme = named.scheme or "http"
-            origin = f"{scheme}://{host_header(named.host, named.port, scheme)}"
-            response.headers["location"] = as_called(location, to, origin)
-        return response
-
-    def discard(self, response: BaseHTTPResponse) -> None:
-        response.close()
-        response.release_conn()
-
-    def no_instance(self, why: str) -> Exception:
-        return self.unreachable(why)

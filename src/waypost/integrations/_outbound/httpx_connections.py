@@ -61,6 +61,7 @@ class InstanceTransport:
         self, module: Any, transport: Any, instance: Instance, destination: Destination, http2: bool
     ) -> None:
         self._transport, self._chunked_class = transport, as_stream_of(module, _ChunkedBody)
+        transport.waypost_is_instance = True
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
         self.destination = destination
         host, port = destination.host, destination.port

@@ -7,7 +7,7 @@ be retried.
 
 import ssl
 import sys
-from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from math import inf
@@ -164,6 +164,8 @@ class _AnyTransport:
     _library: ClassVar[HttpxLibrary]
     _prefix: ClassVar[str]
     """The prefix of the library's class names, either "" or "Async"."""
+    _make: Callable[..., Any] | None = None
+    """A replacement for the library's ``HTTPTransport``."""
 
     def __init_subclass__(cls, library: Any = None) -> None:
         if library is not None:
@@ -194,7 +196,7 @@ class _AnyTransport:
         is_default = options.get("verify", True) is True and not options.get("cert")
         context = DeferredContext(create) if is_default else create()
         self._options: dict[str, Any] = {**options, "verify": context, "cert": None}
-        make = getattr(module, f"{self._prefix}HTTPTransport")
+        make = self._make or getattr(module, f"{self._prefix}HTTPTransport")
         direct = self._options | {"proxy": None}
         self._direct = make(**direct)
         http2 = options.get("http2", False)
@@ -254,6 +256,17 @@ class _AnyTransport:
 def _bound_to(kind: Any, library: Any) -> Any:
     """Return a subclass of a transport class that uses ``library``."""
     return type(kind.__name__, (kind,), {}, library=library)
+
+
+def transport_over(
+    library: Any, make: Callable[..., Any], balancer: Balancer, *, is_async: bool, **options: Any
+) -> Any:
+    """Return a transport that calls ``make(**options)`` to create that of each instance."""
+    kind = _bound_to(AsyncHttpxTransport if is_async else SyncHttpxTransport, library)
+    transport = kind.__new__(kind)
+    transport._make = make
+    transport.__init__(balancer, **options)
+    return transport
 
 
 def classify_httpx_error(library: Any, error: Exception) -> Outcome:

@@ -7,7 +7,6 @@ apply, and connections wait in slices for hedging (see ``sync_call``).
 """
 
 import http.client
-import io
 from contextvars import ContextVar
 from functools import partial
 from math import inf
@@ -21,12 +20,12 @@ from waypost._balance import TrackedEndpoint
 from waypost._protocol.destinations import Destination
 from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.balanced_call import shorter
+from waypost.integrations._outbound.http_client_waits import SlicedResponse
 from waypost.integrations._outbound.reuse import is_too_old, reuse_of
 from waypost.integrations._outbound.sync_call import (
     SENT_AT_ONCE_BYTES,
     current_side,
     send_all,
-    wait,
 )
 from waypost.integrations._outbound.urllib3_internals import RedirectedPool, use_pools
 
@@ -65,14 +64,8 @@ def is_unsent(error: object, call_id: int) -> bool:
     )
 
 
-class _Response(http.client.HTTPResponse):
-    def __init__(self, sock: Any, *arguments: Any, **options: Any) -> None:
-        source: Any = sock if current_side.get() is None else _Reader(sock)
-        super().__init__(source, *arguments, **options)
-
-
-class _InstanceConnection(_Base):
-    response_class: type[http.client.HTTPResponse] = _Response
+class InstanceConnection(_Base):
+    response_class: type[http.client.HTTPResponse] = SlicedResponse
     address: tuple[str, int]
     _chunked_type: str | None = None
     """The content type of the previous response, if that response was chunked."""
@@ -137,48 +130,12 @@ class _InstanceConnection(_Base):
         return super().is_connected
 
 
-class _Reader(io.RawIOBase):
-    """A replacement for the file of ``socket.makefile``, which is unusable after a timeout."""
-
-    def __init__(self, sock: Any) -> None:
-        self._sock = sock
-        self._timeout_s = getattr(sock, "socket", sock).gettimeout()  # pyOpenSSL wraps the socket.
-        # As long as this file is open, closing the connection leaves the socket open.
-        self._file = sock.makefile("rb", 0)
-
-    def makefile(self, _: str) -> io.BufferedReader:
-        return io.BufferedReader(self)
-
-    def readable(self) -> bool:
-        return True
-
-    def fileno(self) -> int:
-        return int(self._sock.fileno())
-
-    def readinto(self, buffer: Any) -> int:
-        if (side := current_side.get()) is None:  # The caller is streaming the body.
-            return int(self._sock.recv_into(buffer))
-        size = wait(self._receive, buffer, self._timeout_s, TimeoutError)
-        self._sock.settimeout(self._timeout_s)
-        if not side.is_hedge:  # Don't hedge a long download that is making progress.
-            side.call.waits_since_s = monotonic()
-        return size
-
-    def _receive(self, buffer: Any, timeout_s: float | None) -> int:
-        self._sock.settimeout(timeout_s)
-        return int(self._sock.recv_into(buffer))
-
-    def close(self) -> None:
-        super().close()
-        self._file.close()
-
-
 # These classes have the names of urllib3's classes, because the names appear in error messages.
-class HTTPConnection(_InstanceConnection, _pooled.HTTPConnection):
+class HTTPConnection(InstanceConnection, _pooled.HTTPConnection):
     pass
 
 
-class HTTPSConnection(_InstanceConnection, _pooled.HTTPSConnection):
+class HTTPSConnection(InstanceConnection, _pooled.HTTPSConnection):
     pass
 
 

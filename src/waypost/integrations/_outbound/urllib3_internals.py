@@ -9,11 +9,13 @@ import urllib3
 from waypost.integrations._outbound.library_changes import warn_of_missing
 
 # During a cassette, vcrpy replaces the class in ``urllib3.connection``.
-_PlainConnection: Any = vars(urllib3.connectionpool)["HTTPConnection"]
+PlainConnection: Any = vars(urllib3.connectionpool)["HTTPConnection"]
 
 
 class RedirectedPool(urllib3.HTTPConnectionPool):
     """A pool whose connections keep its host and port, but open their sockets to ``address``."""
+
+    waypost_is_instance = True
 
     def __init__(self, address: tuple[str, int], *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -29,7 +31,7 @@ class RedirectedPool(urllib3.HTTPConnectionPool):
 
 
 def _open_socket(connection: Any) -> Any:
-    return _PlainConnection(
+    return PlainConnection(
         *connection.address,
         timeout=connection.timeout,
         source_address=connection.source_address,
@@ -43,7 +45,7 @@ def use_pools(manager: Any, **by_scheme: Any) -> bool:
         (manager, "PoolManager.pool_classes_by_scheme"),
         (urllib3.HTTPConnectionPool, "HTTPConnectionPool.ConnectionCls"),
         (urllib3.HTTPConnectionPool, "HTTPConnectionPool._new_conn"),
-        (_PlainConnection, "HTTPConnection._new_conn"),
+        (PlainConnection, "HTTPConnection._new_conn"),
     ):
         if not hasattr(owner, name.partition(".")[2]):
             warn_of_missing(

@@ -60,11 +60,11 @@ def channel(
     Raises:
         Invalid: The service name is malformed.
     """
-    named = _SyncChannel(grpc, name, balancer, credentials, options, compression=compression)
+    named = SyncChannel(grpc, name, balancer, credentials, options, compression=compression)
     return _instrumented(named)
 
 
-def _instrumented(named: "_SyncChannel") -> grpc.Channel:
+def _instrumented(named: "SyncChannel") -> grpc.Channel:
     """Wrap a channel in the interceptors that a tracer adds to every blocking channel.
 
     OpenTelemetry and Sentry patch ``grpc.insecure_channel``. Their wrappers hide the connection and
@@ -247,7 +247,7 @@ class _SyncMethod(NamedMethod):
         return call
 
 
-class _SyncChannel(NamedChannel, grpc.Channel):
+class SyncChannel(NamedChannel, grpc.Channel):
     method_classes = method_classes(_SyncMethod, grpc)
     _subscribed: tuple[_OnState, ...] = ()
     _subscribing = threading.Lock()
