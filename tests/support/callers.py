@@ -55,7 +55,7 @@ async def caller(
         tls.load_verify_locations(ca)
     options = {"timeout": timeout, "follow_redirects": True}
     if is_plain:
-        client = _plain_client(name, library, timeout)
+        client = _plain_client(name, library, timeout, tls, trust_env)
     elif name == "aiohttp":
         client = library.ClientSession(
             middlewares=[adapter.balanced(balancer)],
@@ -104,15 +104,17 @@ async def caller(
             yield lambda *arguments: run(contextvars.copy_context().run, blocking, *arguments)
 
 
-def _plain_client(name: str, library: Any, timeout: float) -> Any:
+def _plain_client(
+    name: str, library: Any, timeout: float, tls: ssl.SSLContext, trust_env: bool
+) -> Any:
     if name == "aiohttp":
-        return library.ClientSession(timeout=library.ClientTimeout(timeout))
+        return library.ClientSession(timeout=library.ClientTimeout(timeout), trust_env=trust_env)
     if name == "requests":
         return library.Session()
     if name == "urllib3":
-        return library.PoolManager(timeout=timeout)
+        return library.PoolManager(timeout=timeout, ssl_context=tls)
     kind = library.AsyncClient if name.endswith("async") else library.Client
-    return kind(timeout=timeout, verify=False)  # Loading the CA bundle is slow.
+    return kind(timeout=timeout, verify=tls, follow_redirects=True)
 
 
 async def _asynchronous(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:

@@ -1,0 +1,226 @@
+"""Tests of the patches with which ``waypost.instrument`` reaches unmodified HTTP clients."""
+
+import asyncio
+import copy
+import pickle
+import ssl
+import urllib.request
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import httpx
+import httpx2
+import pytest
+import requests
+import responses
+import respx
+import urllib3
+
+import waypost
+from tests.support.callers import CALLERS, Call, Response, caller
+from tests.support.replicas import Replicas, certified, replicas
+from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost.integrations._instrument import clients
+
+URL = "http://orders.waypost/"
+EVERY_CLIENT = pytest.mark.parametrize("name", [*CALLERS, "urllib"])
+pytestmark = pytest.mark.usefixtures("waypost_registry")
+
+
+@pytest.fixture(autouse=True)
+def restore_libraries() -> Iterator[None]:
+    owners = [
+        *(aiohttp.ClientSession, requests.adapters.HTTPAdapter),
+        *(httpx.HTTPTransport, httpx.AsyncHTTPTransport),
+        *(httpx2.HTTPTransport, httpx2.AsyncHTTPTransport),
+        *(urllib3.HTTPConnectionPool, urllib3.PoolManager, urllib3.ProxyManager),
+        *(urllib.request, urllib.request.AbstractHTTPHandler),
+    ]
+    saved = [(owner, *member) for owner in owners for member in vars(owner).items()]
+    yield
+    for owner, name, value in saved:
+        if vars(owner)[name] is not value:
+            setattr(owner, name, value)
+    clients.balancer_for.cache_clear()
+
+
+def patch() -> None:
+    for library, name in clients.PATCHES.items():
+        if name != "grpc":  # CPython cannot restore an inherited ``__new__``.
+            import_module(f"{clients.__name__}.{name}").install(import_module(library), None)
+
+
+@asynccontextmanager
+async def orders(
+    *faults: str, count: int = 2, tls: Any = None, host: str = "127.0.0.1"
+) -> AsyncIterator[Replicas]:
+    async with replicas(*faults, count=count, tls=tls) as group, waypost.connect() as registry:
+        for port in group.ports:
+            meta = {"scheme": "https"} if tls else {}
+            await registry.register("orders", host=host, port=port, meta=meta)
+        yield group
+
+
+@asynccontextmanager
+async def client(name: str, ca: str = "", timeout: float = TIMEOUT_S) -> AsyncIterator[Call]:
+    """Create an ordinary client, and only then patch its library."""
+    if name != "urllib":
+        async with caller(name, ca=ca, timeout=timeout, is_plain=True) as call:
+            patch()
+            yield call
+        return
+    tls = ssl.create_default_context(cafile=ca) if ca else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    opener = urllib.request.build_opener(urllib.request.HTTPSHandler(context=tls))
+
+    def send(method: str, url: str, body: Any = None) -> Response:
+        with opener.open(urllib.request.Request(url, body, method=method), None, timeout) as reply:
+            return Response(reply.status, reply.read().decode())
+
+    patch()
+    yield lambda *arguments: asyncio.to_thread(send, *arguments)
+
+
+@EVERY_CLIENT
+async def test_call_is_balanced_and_its_connections_close(name: str) -> None:
+    async with orders("503") as group:
+        async with client(name) as call:
+            with waypost.explain() as reports, waypost.lane("alice"):
+                head = (await call("GET", "http://Orders.waypost:81/a?b")).text
+
+        assert head.startswith("get /a?b ")
+        assert "host: orders.waypost:81" in head
+        assert head.count("waypost-service: orders@") == head.count("alice") == 1
+        assert (len(reports), set(group.requests)) == (1, set(group.ports))
+        await wait_until(lambda: not group.connections, "the connections are closed")
+
+
+@EVERY_CLIENT
+async def test_redirect_to_a_service_bypasses_the_proxy(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with orders(), replicas(URL, count=1) as proxy:
+        monkeypatch.setenv("http_proxy", f"http://user:secret@127.0.0.1:{proxy.ports[0]}")
+        async with client(name) as call:
+            head = (await call("GET", f"http://127.0.0.1:{proxy.ports[0]}/")).text
+
+        assert len(proxy.requests) == 1
+        assert head.startswith("get / ")
+        assert "authorization" not in head
+
+
+@EVERY_CLIENT
+@pytest.mark.parametrize("is_trusted", [True, False])
+async def test_own_tls_settings_apply(name: str, is_trusted: bool, tmp_path: Path) -> None:
+    ca, server = certified("orders.waypost", tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(server)
+    async with orders(count=1, tls=tls), client(name, str(ca) if is_trusted else "") as call:
+        for url in (URL, "https://orders.waypost/"):
+            if is_trusted:
+                assert "host: orders.waypost\r" in (await call("GET", url)).text
+            else:
+                with pytest.raises(Exception, match="CERTIFICATE_VERIFY_FAILED"):
+                    await call("GET", url)
+
+
+@EVERY_CLIENT
+async def test_own_timeout_applies(name: str) -> None:
+    async with orders("hangs"), client(name, timeout=0.05) as call:
+        (error,) = await asyncio.gather(call("POST", URL, b"x"), return_exceptions=True)
+
+    assert "Timeout" in repr(error)
+
+
+@pytest.mark.parametrize("name", CALLERS)
+async def test_client_with_an_adapter_is_balanced_once(name: str) -> None:
+    patch()
+    async with replicas() as group, caller(name, group.balancer()) as call:
+        with waypost.explain() as reports:
+            assert (await call("GET", URL)).status == 200
+
+    assert len(reports) == 1
+
+
+async def test_urllib_repeats_only_an_unsent_post() -> None:
+    async with replicas(count=0, dead=2) as dead, waypost.connect() as registry:
+        for port in dead.ports:
+            await registry.register("billing", host="127.0.0.1", port=port)
+        async with orders("closes"), client("urllib") as call:
+            with waypost.explain() as reports:
+                with pytest.raises(urllib.error.URLError):
+                    await call("POST", "http://billing.waypost/", b"x")
+                with pytest.raises(ConnectionError):
+                    await call("POST", URL, b"x")
+
+    assert [len(report.attempts) for report in reports] == [2, 1]
+
+
+async def test_urllib_hedges() -> None:
+    async with orders("hangs"), client("urllib") as call:
+        with waypost.explain() as reports:
+            await call("GET", URL)
+
+    assert reports[0].attempts[0].error == "abandoned"
+
+
+async def test_bare_pool_keeps_its_class_retries_and_redirects() -> None:
+    class Connection(urllib3.connection.HTTPConnection):
+        def endheaders(self, *arguments: Any, **options: Any) -> None:
+            self.putheader("x-class", "own")
+            super().endheaders(*arguments, **options)
+
+    class Pool(urllib3.HTTPConnectionPool):
+        ConnectionCls = Connection
+
+    patch()
+    async with orders("409", "/next") as group:
+        with Pool("orders.waypost", retries=urllib3.Retry(status_forcelist=[409])) as pool:
+            response = await asyncio.to_thread(pool.urlopen, "PUT", "/", b"body")
+
+        assert response.data.startswith(b"put /next")
+        assert b"x-class: own" in response.data
+        await wait_until(lambda: not group.connections, "the connections are closed")
+
+
+async def test_proxy_manager_calls_a_service_directly() -> None:
+    patch()
+    async with orders():
+        with urllib3.ProxyManager("http://proxy.invalid", proxy_headers={"a": "secret"}) as manager:
+            head = (await asyncio.to_thread(manager.request, "GET", URL)).data
+
+    assert head.startswith(b"get / ")
+    assert b"secret" not in head
+
+
+async def test_used_session_can_be_copied_with_its_retries() -> None:
+    patch()
+    async with orders(*["409", ""] * 3):
+        with requests.Session() as session:
+            session.adapters["http://"].max_retries = urllib3.Retry(status_forcelist=[409])
+            assert (await asyncio.to_thread(session.get, URL)).ok
+            for other in (copy.deepcopy(session), pickle.loads(pickle.dumps(session))):
+                with other:
+                    assert (await asyncio.to_thread(other.get, URL)).ok
+
+
+async def test_mocks_see_the_name_and_leave_the_patch() -> None:
+    def call() -> list[str]:
+        return [library.get(URL, verify=False).text[:4] for library in (requests, httpx)]
+
+    patch()
+    async with orders():
+        with responses.RequestsMock() as mock, respx.mock:
+            mock.get(URL, body="mock")
+            respx.get(URL).respond(text="mock")
+            assert await asyncio.to_thread(call) == ["mock", "mock"]
+
+        assert await asyncio.to_thread(call) == ["get ", "get "]
+
+
+@pytest.mark.parametrize("host", ["orders", "a.consul", "a.waypost.com", "waypost", "::1", None])
+def test_other_hosts_are_not_services(host: str | None) -> None:
+    assert not clients.is_service(host)
