@@ -178,7 +178,13 @@ async def _http_call(
     stack: AsyncExitStack, adapter: str, balancer: Any, target: str, scenario: Scenario
 ) -> Call:
     send = await stack.enter_async_context(
-        caller(adapter, balancer, timeout=scenario.timeout_s, is_plain=balancer is None)
+        caller(
+            adapter,
+            balancer,
+            timeout=scenario.timeout_s,
+            is_plain=balancer is None,
+            trust_env=balancer is not None,
+        )
     )
 
     async def call() -> str:

@@ -99,6 +99,7 @@ class _UrllibCall(SyncCall[Any]):
         to = destination_of(instance, *self._called, self.needs_tls)
         target = target_of(instance.service, instance.host, instance.port)
         sent.headers = self._headers.copy()
+        sent.headers.pop("Proxy-authorization", None)  # A redirect keeps this header.
         sent.unredirected_hdrs = {TARGET_HEADER.capitalize(): target}
         if to.is_renamed and sent.headers.get("Host") == sent.host:
             sent.headers["Host"] = to.authority
