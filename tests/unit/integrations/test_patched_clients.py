@@ -4,6 +4,7 @@ import asyncio
 import copy
 import pickle
 import ssl
+import unittest.mock
 import urllib.request
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -34,7 +35,7 @@ pytestmark = pytest.mark.usefixtures("waypost_registry")
 @pytest.fixture(autouse=True)
 def restore_libraries() -> Iterator[None]:
     owners = [
-        *(aiohttp.ClientSession, requests.adapters.HTTPAdapter),
+        *(aiohttp.client, aiohttp.ClientSession, requests.adapters.HTTPAdapter),
         *(httpx.HTTPTransport, httpx.AsyncHTTPTransport),
         *(httpx2.HTTPTransport, httpx2.AsyncHTTPTransport),
         *(urllib3.HTTPConnectionPool, urllib3.PoolManager, urllib3.ProxyManager),
@@ -224,3 +225,9 @@ async def test_mocks_see_the_name_and_leave_the_patch() -> None:
 @pytest.mark.parametrize("host", ["orders", "a.consul", "a.waypost.com", "waypost", "::1", None])
 def test_other_hosts_are_not_services(host: str | None) -> None:
     assert not clients.is_service(host)
+
+
+def test_mock_of_aiohttp_is_awaitable() -> None:
+    patch()
+    with unittest.mock.patch("aiohttp.ClientSession._request") as mock:
+        assert isinstance(mock, unittest.mock.AsyncMock)
