@@ -14,6 +14,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context
 from time import monotonic_ns
 from typing import Final, Protocol
 
@@ -91,7 +92,8 @@ class TrafficReporter:
         self.is_scheduled = True
         if self._pid == os.getpid():  # A forked child must not wake the parent's loop.
             with suppress(RuntimeError):  # The loop may be closed.
-                self._loop.call_soon_threadsafe(self._start_timer)
+                # The caller's context refers to its call, and would keep its connections open.
+                self._loop.call_soon_threadsafe(self._start_timer, context=Context())
 
     def report_now(self) -> None:
         """Send a report, and block until it has left the process. Any thread may call this."""
