@@ -1,6 +1,12 @@
 """Tests of the client patches that need a process of their own."""
 
+from pathlib import Path
+
+import grpc
+
 from tests.support.calling_programs import run_caller
+from tests.support.grpc_replicas import grpc_replicas
+from tests.support.replicas import certified
 
 
 async def test_nothing_starts_before_the_first_call_by_name() -> None:
@@ -36,3 +42,17 @@ async def test_gevent_can_patch_later() -> None:
     """)
 
     assert not errors
+
+
+async def test_grpc_channel_keeps_its_credentials(tmp_path: Path) -> None:
+    ca, server = (path.read_bytes() for path in certified("echo.waypost", tmp_path))
+    program = f"""
+        from grpc import secure_channel, ssl_channel_credentials
+        import waypost
+        waypost.instrument()
+        with secure_channel("echo.waypost:443", ssl_channel_credentials({ca!r})) as channel:
+            assert channel.unary_unary("/t.T/Get")(b"x") == b"x"
+    """
+
+    async with grpc_replicas(count=1, tls=grpc.ssl_server_credentials([(server, server)])) as group:
+        await run_caller(program, WAYPOST=f"static:echo=127.0.0.1:{group.ports[0]}")
