@@ -1,14 +1,15 @@
 """The options of the server hooks, and the run-time check for misspelled keyword arguments."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, TypedDict
+from typing import Any, TypedDict, cast
 
 from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
 from waypost._client.check import Check, validate_checks
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.readiness import REASONS, is_readiness_url
 from waypost.errors import Invalid, did_you_mean
-from waypost.model import HEALTHS, Health
+from waypost.integrations._instrument.servers import defaults
+from waypost.model import HEALTHS, Health, split_lane
 
 
 class ServeOptions(TypedDict, total=False):
@@ -95,6 +96,19 @@ def validate_hook_options(options: HookOptions) -> None:
     validate_meta(details.get("meta"))
     if any(is_readiness_url(each.http) for each in validate_checks(details.get("checks")) or ()):
         raise Invalid(REASONS["circular"], field="checks")
+
+
+def service_of(name: str) -> str:
+    return split_lane(name)[0].lower()
+
+
+def with_defaults(name: str, options: ServeOptions) -> HookOptions:
+    """Add the options of ``waypost.instrument`` that a hook does not set."""
+    merged: dict[str, object] = dict(options)
+    for each, values in defaults.items():
+        if service_of(each) == service_of(name):
+            merged |= {key: value for key, value in values.items() if merged.get(key) is None}
+    return cast("HookOptions", merged)
 
 
 def check_options(options: Iterable[str], known: Collection[str]) -> None:

@@ -12,7 +12,7 @@ from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost.integrations._celery_lanes import mark_published_tasks, serve_in_lane
 from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration
-from waypost.integrations._options import HookOptions
+from waypost.integrations._options import HookOptions, with_defaults
 from waypost.integrations._outbound.balancer import Balancer, router_of
 from waypost.model import split_lane, validate_service
 
@@ -70,6 +70,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: An option is unknown.
     """
     signals = import_module("celery.signals")
+    options = with_defaults(name, options)
     options.setdefault("port", PLACEHOLDER_PORT)
     registration = ServerRegistration(name, None, options, protocol="")
     service, lane = split_lane(registration.name)

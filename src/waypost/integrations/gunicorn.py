@@ -12,22 +12,25 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, Unpack
 
-from waypost._client.os_threads import refuse_eventlet
+from waypost._client.options import VERSION_VARIABLE
+from waypost._client.os_threads import refuse_eventlet, start_thread
 from waypost.errors import Invalid
 from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
 from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi, is_callable_with
 from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
     registered_by_master,
 )
 from waypost.integrations._inbound.stop_signal import StopSignal
-from waypost.integrations._options import HookOptions
+from waypost.integrations._options import HookOptions, with_defaults
 
 __all__ = ["HookOptions", "registered"]
 
 _NO_WORKER: Final = "no gunicorn worker has loaded the application. See the log of the workers."
+_configured: Final[dict[str, HookOptions]] = {}
+"""The latest options of each hook. A reload runs the configuration file, but not ``when_ready``."""
 
 
 def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], None]:
@@ -51,29 +54,27 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
         TypeError: An option is unknown.
     """
     meter = LoadMeter()
-    registration = ServerRegistration(name, meter, options)
-    name = registration.name
-    registered_by_master.add(name)
+    registration = ServerRegistration(name, meter, with_defaults(name, options))
+    name, detected = registration.name, registration.detected
+    _configured[name] = options
+    if detected is None:
+        registered_by_master.add(name)
 
     def when_ready(server: Any) -> None:
         refuse_eventlet(is_selected="eventlet" in str(server.worker_class.__mro__).lower())
-        # With reuse_port, the master has no sockets, so fall back to the configured addresses.
-        names = [each.getsockname() for each in server.LISTENERS] or server.cfg.address
-        places = [Listening.at(each, bool(server.cfg.is_ssl)) for each in names]
-        found = min(
-            places,
-            key=lambda each: (each.port != options.get("port"), not each.port, each.is_private),
-        )
-        if not options.get("port", found.port):
-            raise Invalid(
-                "Gunicorn is not listening on a TCP port. Pass the port of its proxy with port=.",
-                field="port",
-            )
+        found = _address_of(server, with_defaults(name, options))
+        _follow_version(server, registration)
         meter.share_instance_id()
         workers = GunicornWorkers(server)
         registration.why_unable = workers.why_unable
+        if detected is not None:
+            workers.on_own_hook = lambda: start_thread(detected.stop, "waypost stop")
 
         def started() -> None:
+            if detected is not None and detected.has_own_hook:
+                detected.stop()
+                workers.report_own_hook()
+                return
             registration.report_only()
             workers.report_loaded(meter)
 
@@ -87,17 +88,7 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             # requests, so there is nothing to measure.
             if server.pid == os.getpid():
                 return app
-            if "aiohttp" in str(server.worker_class.__mro__):
-                from waypost.integrations._inbound.aiohttp_server import measured_factory
-
-                return measured_factory(app, name, meter, started)
-            is_asgi = re.search("asgi|uvicorn", str(server.worker_class.__mro__), re.IGNORECASE)
-            if is_asgi and getattr(server.cfg, "asgi_lifespan", "") != "off":
-                return MeasuredAsgi(app, name, meter, started)
-            started()
-            if is_asgi:
-                return MeasuredAsgi(app, name, meter, lambda: None)
-            return MeasuredWsgi(app, name, meter)
+            return _measured(server, app, name, meter, started)
 
         def halt(reason: str | None = None, exit_status: int = 0, halt: Any = server.halt) -> None:
             """Stop the master, which gives up if a new worker cannot load the application."""
@@ -110,3 +101,53 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
         registration.start(lambda: found if workers.has_started() else _NO_WORKER)
 
     return when_ready
+
+
+def _address_of(server: Any, options: HookOptions) -> Listening:
+    # With reuse_port, the master has no sockets, so fall back to the configured addresses.
+    names = [each.getsockname() for each in server.LISTENERS] or server.cfg.address
+    places = [Listening.at(each, bool(server.cfg.is_ssl)) for each in names]
+    found = min(
+        places,
+        key=lambda each: (each.port != options.get("port"), not each.port, each.is_private),
+    )
+    if not options.get("port", found.port):
+        raise Invalid(
+            "Gunicorn is not listening on a TCP port. Pass the port of its proxy with port=.",
+            field="port",
+        )
+    return found
+
+
+def _follow_version(server: Any, registration: ServerRegistration) -> None:
+    """Register the version from the latest configuration, which may also set the environment."""
+
+    def update() -> None:
+        options = with_defaults(registration.name, _configured.get(registration.name, {}))
+        registration.set_version(options.get("version") or os.environ.get(VERSION_VARIABLE, ""))
+
+    def setup(app: Any, setup: Any = server.setup) -> None:
+        keeps_code = app.callable is not None  # A preloaded application is never loaded again.
+        setup(app)
+        if not keeps_code:
+            update()
+
+    server.setup = setup  # A reload calls this method before it starts the new workers.
+    update()
+
+
+def _measured(
+    server: Any, app: Any, name: str, meter: LoadMeter, started: Callable[[], None]
+) -> Any:
+    if "aiohttp" in str(server.worker_class.__mro__):
+        from waypost.integrations._inbound.aiohttp_server import measured_factory
+
+        return measured_factory(app, name, meter, started)
+    is_asgi = re.search("asgi|uvicorn", str(server.worker_class.__mro__), re.IGNORECASE)
+    if is_asgi and getattr(server.cfg, "asgi_lifespan", "") != "off":
+        return MeasuredAsgi(app, name, meter, started)
+    started()
+    if is_asgi:
+        return MeasuredAsgi(app, name, meter, lambda: None)
+    # The Tornado worker also accepts Tornado's own applications.
+    return MeasuredWsgi(app, name, meter) if is_callable_with(app, "environ", "respond") else app

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
 from waypost._client.forks import running_uwsgi
 from waypost.integrations import gunicorn
+from waypost.integrations._inbound.detected_servers import being_hooked
 from waypost.integrations._inbound.forked_servers import resume_in_children
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredWsgi, is_callable_with
@@ -38,7 +39,7 @@ from waypost.integrations._inbound.stop_signal import (
 )
 from waypost.integrations._inbound.uwsgi_server import register_uwsgi
 from waypost.integrations._inbound.workers import supervisor_id
-from waypost.integrations._options import HookOptions, check_options
+from waypost.integrations._options import HookOptions, check_options, with_defaults
 
 __all__ = ["HookOptions", "registered"]
 
@@ -85,6 +86,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             f"{app!r} is not a WSGI application. Pass the application itself instead of its "
             "factory, or run its server under 'waypost run'."
         )
+    options = with_defaults(name, options)
     name = hooked_name(name, options)
     if name in registered_by_master:
         return app
@@ -113,6 +115,7 @@ class _HookedWsgi(MeasuredWsgi):
 def _active_hook(name: str, options: HookOptions) -> _Hook | None:
     for hook in _hooks:
         is_equal = (hook.registration.name, hook.options) == (name, options)
+        is_equal &= hook.registration.detected is None
         # uWSGI starts the registration after the fork.
         if is_equal and (running_uwsgi() or hook.registration.is_running):
             return hook
@@ -124,13 +127,14 @@ def _meter_for(name: str, options: HookOptions) -> LoadMeter:
 
     An application factory may run many times in one process, for example once for each test.
     """
-    if hook := _active_hook(name, options):
+    if being_hooked.get() is None and (hook := _active_hook(name, options)):
         return hook.meter
     meter = LoadMeter()
     registration = ServerRegistration(name, meter, options)
     if uwsgi := running_uwsgi():
         register_uwsgi(uwsgi, registration, options.get("port"))
-    elif os.environ.get("WERKZEUG_RUN_MAIN") != "true":  # Flask's reloader registers the parent.
+    # Under Flask's reloader, a hook in the program registers the parent.
+    elif registration.detected or os.environ.get("WERKZEUG_RUN_MAIN") != "true":
         _register_process(registration, options)
     _hooks.append(_Hook(registration, options, meter))
     return meter
@@ -159,7 +163,7 @@ def _register_process(registration: ServerRegistration, options: HookOptions) ->
         registration.on_look = lambda: (
             None if _stop_signal.is_held else signal_main_thread(signal.SIGURG)
         )
-    evidence: Evidence = "loaded" if is_called_by_server() else "imported"
+    evidence: Evidence = "loaded" if registration.detected or is_called_by_server() else "imported"
     if evidence == "imported":  # A script may stop its server and keep running.
         registration.has_closed, registration.may_serve_again = has_closed, True
     why_importing, worker = follow_import(), gunicorn_worker()
@@ -174,7 +178,12 @@ def _register_process(registration: ServerRegistration, options: HookOptions) ->
         def find() -> Listening | str:
             nonlocal search
             search = search or AddressSearch(
-                port, name, registration.host, evidence, inherited=inherited
+                port,
+                name,
+                registration.host,
+                evidence,
+                inherited=inherited,
+                may_listen_on=registration.may_listen_on,
             )
             if isinstance(found := why_importing() or search(), Listening):
                 search = None  # The replies of this server do not apply to the next one.
@@ -186,6 +195,8 @@ def _register_process(registration: ServerRegistration, options: HookOptions) ->
         atexit.register(registration.stop, drain=False)
 
     start()
+    if registration.detected:  # The server is known to run in this process.
+        return
     # The child may call the hook again, as a worker does that imports the application.
     resume_in_children(lambda: registration.is_searching and not _active_hook(name, options), start)
 

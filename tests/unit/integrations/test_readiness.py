@@ -151,6 +151,16 @@ async def test_server_waits_for_the_verdict(monkeypatch: pytest.MonkeyPatch) -> 
     assert not is_ready()
 
 
+async def test_new_version_does_not_inherit_readiness() -> None:
+    async with running_server() as node, server(node.native_address, version="1") as hook:
+        await wait_until(is_ready, "the server is ready")
+        await act(node, "start")
+        hook.set_version("2")
+        await has_looked(hook)
+
+        await waits_as("canary")
+
+
 async def test_server_waits_for_its_checks() -> None:
     checks = [waypost.Check(tcp=True)]
     async with running_server() as node, server(node.native_address, checks=checks):
@@ -175,6 +185,9 @@ async def test_replaced_worker_stays_ready_after_a_rejection_and_in_an_outage(
     async with server(address, version="2") as hook:
         await has_looked(hook)
         assert is_ready()
+    async with server(address, version="3") as hook:
+        await has_looked(hook)
+        assert not is_ready()
 
 
 @pytest.mark.parametrize(("grant", "lane"), [("register", None), ("lanes", "fix")])

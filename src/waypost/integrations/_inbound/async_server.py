@@ -17,7 +17,7 @@ from waypost.integrations._inbound.server_registration import (
 )
 from waypost.integrations._inbound.startup import is_called_by_test_client
 from waypost.integrations._inbound.stop_signal import StopSignal, is_hypercorn
-from waypost.integrations._options import HookOptions
+from waypost.integrations._options import HookOptions, with_defaults
 
 log = SafeLogger("waypost.integrations")
 
@@ -38,6 +38,7 @@ class AsyncServer:
     """
 
     def __init__(self, name: str, options: HookOptions) -> None:
+        options = with_defaults(name, options)
         self.meter = LoadMeter()
         self.registration = ServerRegistration(name, self.meter, options)
         self.registration.has_closed = has_closed
@@ -78,7 +79,11 @@ class AsyncServer:
         ):
             return
         search = AddressSearch(
-            self.options.get("port"), registration.name, registration.host, "started"
+            self.options.get("port"),
+            registration.name,
+            registration.host,
+            "started",
+            may_listen_on=registration.may_listen_on,
         )
         loop = _running_loop()
 

@@ -7,6 +7,7 @@ Each worker therefore reports through a pipe that it has loaded the application.
 
 import atexit
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from time import monotonic
@@ -23,6 +24,8 @@ An application that loads slowly gets twice the time that the first worker neede
 """
 _HAS_SERVED: Final = 0
 """The message of a worker that exits after serving requests. Other messages are process ids."""
+_HAS_OWN_HOOK: Final = -1
+"""The message of a worker whose application registers the server instead of the master."""
 
 
 class GunicornWorkers:
@@ -37,6 +40,11 @@ class GunicornWorkers:
         """The time at which each worker had loaded the application, by process id."""
         self._working_s = monotonic()
         self._replacement_s = REPLACEMENT_S
+        self.on_own_hook: Callable[[], object] = lambda: None
+
+    def report_own_hook(self) -> None:
+        """Make the master call ``on_own_hook``."""
+        self._send(_HAS_OWN_HOOK)
 
     def report_loaded(self, meter: LoadMeter) -> None:
         """Report to the master that this worker has loaded the application."""
@@ -75,6 +83,8 @@ class GunicornWorkers:
             for message in map(int, os.read(self._reader, 1 << 20).split()):
                 if message == _HAS_SERVED:
                     self._working_s = monotonic()
+                elif message == _HAS_OWN_HOOK:
+                    self.on_own_hook()
                 else:
                     self._loaded_s[message] = monotonic()
 

@@ -13,7 +13,7 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from time import monotonic
 from typing import Any, Final, Literal, NamedTuple
@@ -117,6 +117,7 @@ class AddressSearch:
         *,
         inherited: Collection[SocketAddress] = (),
         probes_unix: bool = False,
+        may_listen_on: Callable[[int], bool] = lambda _: True,
     ) -> None:
         """Prepare a search for the application's listening socket.
 
@@ -128,7 +129,9 @@ class AddressSearch:
                 if no probe reaches the hook.
             inherited: The sockets from before a fork, which another process may be serving.
             probes_unix: Whether to probe Unix sockets even though there is no ``port`` to register.
+            may_listen_on: Returns False for a port that belongs to another server in this process.
         """
+        self._may_listen_on = may_listen_on
         _probed.discard(service)  # An earlier probe may have reached an earlier server.
         self._inherited, self._probes_unix = inherited, probes_unix or port is not None
         self._port, self._service = port, service
@@ -156,13 +159,14 @@ class AddressSearch:
         except OSError as error:
             names = []
             problem = f"the sockets of this process cannot be listed ({error}). Pass port=."
+        names = [name for name in names if self._may_listen_on(name[1])]
         return self._find_own(names) or self._find_proxy() or problem or self._why_missing()
 
     def _find_own(self, names: list[SocketAddress]) -> Listening | None:
         for name in names:
-            if name[1] == self._port and name not in self._inherited:
-                with suppress(OSError), _connect(name, _CONNECT_S):  # It may only be bound so far.
-                    return Listening.at(name)
+            # The socket may only be bound so far.
+            if name[1] == self._port and name not in self._inherited and accepts_connections(name):
+                return Listening.at(name)
         for name in names:
             # A timeout means that the server is not accepting connections yet, so probe it again.
             if (name[1] or self._probes_unix) and self._replies.get(name, "timeout") == "timeout":
@@ -260,6 +264,12 @@ def is_listening(port: int) -> bool:
         return any(port == own for _, own in own_addresses())
     except OSError:  # The search reports this error.
         return True
+
+
+def accepts_connections(address: SocketAddress) -> bool:
+    with suppress(OSError), _connect(address, _CONNECT_S):
+        return True
+    return False
 
 
 def has_closed(found: Listening) -> bool:

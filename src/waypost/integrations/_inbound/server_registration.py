@@ -14,6 +14,9 @@ from contextlib import suppress
 from functools import partial
 from time import monotonic, sleep
 from typing import Any, Final, TypeVar
+from zlib import crc32
+
+from msgspec.structs import replace
 
 from waypost._client import consumer_name
 from waypost._client.application import SafeLogger
@@ -46,6 +49,12 @@ from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState
 from waypost.errors import Invalid, WaypostError
+from waypost.integrations._inbound.detected_servers import (
+    being_hooked,
+    hook_key,
+    own_hooks,
+    running_servers,
+)
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import Listening, why_unverified
 from waypost.integrations._inbound.own_sockets import has_unaccepted_connections
@@ -131,6 +140,11 @@ class ServerRegistration:
         # None selects the default, as in version=os.environ.get("VERSION").
         self.details = {key: value for key, value in details.items() if value is not None}
         self.details["version"] = details.get("version") or os.environ.get(VERSION_VARIABLE, "")
+        self.detected = being_hooked.get()
+        """The server, if ``instrument`` and not the program has called the hook."""
+        self._key = hook_key(name, has_port=bool(protocol))
+        if self.detected is None:
+            own_hooks.add(self._key)
         consumer_name.served.append(self._service)
         self._hooked = HookedService(self._service, self.host, options.get("port"))
         self._meter, self._address, self._protocol = meter, registry, protocol
@@ -172,6 +186,16 @@ class ServerRegistration:
         """Whether the server is yet to be found. A forked child inherits the value."""
         return self._is_searching and not self._stopping.is_set
 
+    def may_listen_on(self, port: int) -> bool:
+        return self.detected is None or self.detected.may_listen_on(port)
+
+    def set_version(self, version: str) -> None:
+        """Change the version of the instance, which is then not ready until that is accepted."""
+        if version != self.details["version"]:
+            self.details["version"] = version
+            if self._registration is not None:
+                self._readiness.state = "unregistered"
+
     def start(
         self,
         find: Callable[[], Listening | str],
@@ -189,7 +213,15 @@ class ServerRegistration:
         options = self._options()
         if options is None or self.is_running:
             return
-        claim(split_lane(self._service)[0])
+        # The port may select a server without a hook, which the wrapper must register.
+        if not (self.detected and self.detected.has_other_port(self.details.get("port"))):
+            claim(split_lane(self._service)[0])
+        if self.detected is not None:
+            find = self.detected.if_selected(self, find, self.details.get("port"))
+        else:
+            for each in running_servers():
+                if each.key == self._key:
+                    each.stop()
 
         def run() -> None:
             while (found := self._retry(partial(self._search, find))) is not None and serve(found):
@@ -374,6 +406,8 @@ class ServerRegistration:
             )
             if (before := workers.read()) is not None:
                 request.go_on_from(before.id, before.incarnation)
+                if before.version_checksum != crc32(self.details["version"].encode()):
+                    before = replace(before, state="unregistered")
                 self._adopt(before)  # During an outage, the registration blocks for seconds.
             self._state = before.state if before else "unregistered"
             # A takeover from another worker is not a new registration.
@@ -381,6 +415,8 @@ class ServerRegistration:
             self._registration = client_loop_of(registry).wait(request.start())
         shared = workers.read()
         if self._registration is not None:
+            if self._registration.instance.version != self.details["version"]:
+                client_loop_of(registry).wait(self._update_version(self._registration))
             instance = self._registration.instance
             if (refusal := refusal_of(self._registration)) is not None:
                 self._refused(refusal)
@@ -396,6 +432,7 @@ class ServerRegistration:
                 os.getpid(),
                 supervisor_id(),
                 "refused" if refusal and self._state != "ready" else self._state,
+                crc32(instance.version.encode()),
             )
             if self._polling is not None and self._polled_id != own.id:
                 self._polling.cancel()
@@ -404,6 +441,12 @@ class ServerRegistration:
                 workers.note(shared := own)
         if shared is not None:
             self._adopt(shared)
+
+    async def _update_version(self, registration: Registration) -> None:
+        if self._polling is not None:
+            self._polling.cancel()
+        await registration.update(version=self.details["version"])
+        self._polling, self._state = None, "unregistered"
 
     def _adopt(self, shared: SharedInstance) -> None:
         if self._meter is not None:
@@ -432,7 +475,13 @@ class ServerRegistration:
             return
         self._is_announced, self._is_refusal_logged = True, False
         address = join_host_port(instance.host, instance.port)
-        log.announce(f"Waypost registered {instance.service}/{instance.id} at {address}.")
+        line = f"Waypost registered {instance.service}/{instance.id} at {address}."
+        if self.detected is not None:
+            features = "draining, reports, lanes" if self._meter else "lanes"
+            line += (
+                f" It found {self.detected.library}, and switched on {features} and calls by name."
+            )
+        log.announce(line)
         if instance.port != PLACEHOLDER_PORT:
             _start(registry, "address test", partial(self._verify, instance))
 

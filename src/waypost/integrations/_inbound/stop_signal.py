@@ -77,11 +77,10 @@ class StopSignal:
                 signal.raise_signal(number)
 
         if "sighandler" in name or "noop" in name:
-            # The server registered its SIGTERM handler with the event loop, which offers no way to
-            # get that handler.
+            # The server registered its SIGTERM handler with the event loop.
             with suppress(RuntimeError):  # The loop may not be running yet.
                 loop = asyncio.get_running_loop()
-                _on_loop[loop] = partial(self._begin, _on_loop.get(loop) or _graceful_stop())
+                _on_loop[loop] = partial(self._begin, _on_loop.get(loop) or _graceful_stop(loop))
                 loop.add_signal_handler(signal.SIGTERM, _on_loop[loop])
                 self._installed = signal.getsignal(signal.SIGTERM)
                 loop.call_soon(self._drain_if_missed)  # The old handler may already be scheduled.
@@ -148,12 +147,20 @@ _on_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, Callable[[], None]] = Wea
 """The latest SIGTERM handler of each loop. The handler for a further service name calls it."""
 
 
-def _graceful_stop() -> Callable[[], None]:
+def _graceful_stop(loop: asyncio.AbstractEventLoop) -> Callable[[], None]:
     """Return a function that stops the running server without SIGTERM."""
     # Gunicorn's workers cancel their requests on SIGINT. Other servers treat it like SIGTERM.
     if (worker := gunicorn_worker()) is not None:
         return partial(worker.handle_exit, signal.SIGTERM, None)
+    # A script may handle only SIGTERM. Unlike asyncio, uvloop offers no way to get that handler.
+    if handle := getattr(loop, "_signal_handlers", {}).get(signal.SIGTERM):
+        return partial(_run_soon, loop, handle._run)
     return partial(signal_main_thread, signal.SIGINT)
+
+
+def _run_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
+    with suppress(RuntimeError):  # The loop has been closed during the drain.
+        loop.call_soon_threadsafe(callback)
 
 
 def gunicorn_worker() -> Any:

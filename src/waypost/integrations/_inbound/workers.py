@@ -33,7 +33,7 @@ log = SafeLogger("waypost.integrations")
 _NOTE_BYTES: Final = 256
 """The fixed size of the instance record in the lock file.
 
-The size is enough for the longest instance id, an incarnation number, two process ids and a state.
+The size is enough for the longest instance id, four numbers and a state.
 The bytes that are locked follow the record.
 """
 
@@ -47,6 +47,8 @@ class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
     """The ``supervisor_id`` of the registrar."""
     state: ReadyState = "unregistered"
     """The latest readiness. A worker that takes over a ready instance does not poll again."""
+    version_checksum: int = 0
+    """The CRC-32 of the version to which ``state`` applies."""
 
 
 class SoleWorker:

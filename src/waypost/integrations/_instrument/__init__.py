@@ -50,16 +50,19 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
 
 def install_patches(name: str | None, options: dict[str, Any]) -> None:
     """Install the patches for valid arguments of ``instrument``."""
+    if "version" in options:  # A gunicorn reload runs the configuration file again.
+        _options["version"] = options["version"]
     ignored = [key for key, value in options.items() if _options.setdefault(key, value) != value]
     registry = _options.setdefault("registry", None)
     for library, patch in clients.PATCHES.items():
         install_on_import(library, f"{clients.__name__}.{patch}", registry)
     if name is not None:
         _names.append(name)
+        servers.defaults[_names[0]] = _options
         if name != _names[0]:
             ignored.append("name")
         for library, patch in servers.PATCHES.items():
-            install_on_import(library, f"{servers.__name__}.{patch}", name, _options)
+            install_on_import(library, f"{servers.__name__}.{patch}", name)
     if ignored:
         warn(
             f"waypost.instrument() cannot change {', '.join(ignored)}. Pass the new value to the "

@@ -8,10 +8,11 @@ import grpc
 
 from waypost._client import signals
 from waypost.integrations._inbound.own_address import listener_on
-from waypost.integrations._inbound.server_registration import FINISH_S, ServerRegistration
+from waypost.integrations._inbound.server_registration import FINISH_S
 from waypost.integrations._options import ServeOptions
-from waypost.integrations.grpc._call_meter import CallMeter, measure_servicers
+from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
+from waypost.integrations.grpc._server_setup import prepare
 
 
 async def serve(
@@ -42,11 +43,7 @@ async def serve(
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
-    meter = load._meter if load else measure_servicers(server)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    registration = ServerRegistration(name, meter, {**options, "port": port}, protocol="grpc")
-    rejecter = load._rejecter if load else Rejecter(is_async=True)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    rejecter.name = registration.name
-    server.add_generic_rpc_handlers((rejecter,))
+    registration, _ = prepare(server, name, {**options, "port": port}, load, is_async=True)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
     handlers = ExitStack()

@@ -9,10 +9,11 @@ import grpc
 
 from waypost._client import signals
 from waypost.integrations._inbound.own_address import listener_on
-from waypost.integrations._inbound.server_registration import FINISH_S, LOOK_S, ServerRegistration
+from waypost.integrations._inbound.server_registration import FINISH_S, LOOK_S
 from waypost.integrations._options import ServeOptions
-from waypost.integrations.grpc._call_meter import CallMeter, measure_servicers
+from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
+from waypost.integrations.grpc._server_setup import prepare
 
 
 def serve(
@@ -45,11 +46,7 @@ def serve(
     """
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
-    meter = load._meter if load else measure_servicers(server)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    registration = ServerRegistration(name, meter, {**options, "port": port}, protocol="grpc")
-    rejecter = load._rejecter if load else Rejecter(is_async=False)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    rejecter.name = registration.name
-    server.add_generic_rpc_handlers((rejecter,))
+    registration, _ = prepare(server, name, {**options, "port": port}, load, is_async=False)
     received: list[int] = []
     is_serving = True
     server.start()

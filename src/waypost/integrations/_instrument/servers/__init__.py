@@ -1,6 +1,29 @@
-"""Patches that give a server its hook."""
+"""Patches that give a server its hook.
 
-from typing import Final
+Each patch is on a function that the server looks up after it has loaded the application. The
+application may therefore call ``instrument`` itself, and its own hook is known in time.
+"""
 
-PATCHES: Final[dict[str, str]] = {}
-"""The module with ``install(module, name, options)`` for each module of a library."""
+from typing import Any, Final
+
+defaults: Final[dict[str, dict[str, Any]]] = {}
+"""The options of ``instrument`` by service name. They apply where a hook sets none."""
+
+PATCHES: Final[dict[str, str]] = {
+    "aiohttp.web_runner": "aiohttp",
+    "celery.worker.worker": "celery",
+    "django.core.servers.basehttp": "development",
+    "django.utils.autoreload": "reloaders",
+    "granian.server.embed": "granian",
+    "granian.server.mp": "granian",
+    "granian.server.mt": "granian",
+    "grpc": "grpc",
+    "gunicorn.arbiter": "gunicorn",
+    "hypercorn.asyncio": "hypercorn",
+    "hypercorn.trio": "hypercorn",
+    "multiprocessing.process": "spawned_workers",
+    "uvicorn.server": "uvicorn",
+    "werkzeug._reloader": "reloaders",
+    "werkzeug.serving": "development",
+}
+"""The module with ``install(module, name)`` for each module of a library."""

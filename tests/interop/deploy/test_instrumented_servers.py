@@ -1,0 +1,179 @@
+"""``waypost run`` and ``waypost.instrument`` give real servers their hooks."""
+
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import grpc
+import httpx
+import pytest
+
+import waypost
+from tests.support.ports import free_port
+from tests.support.processes import Process
+from tests.support.provider_reports import ProviderReports, provider_reports
+from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost.model import Instance
+
+RUN = "waypost run orders --version 1 --"
+INSTRUMENT = "import waypost; waypost.instrument('orders', version='1')"
+GUNICORN = "gunicorn -b 127.0.0.1:PORT plain_apps"
+SERVERS = {
+    "uvicorn": "uvicorn plain_apps:asgi --port PORT",
+    "uvicorn-workers": "uvicorn plain_apps:asgi --port PORT --workers 2 --lifespan off",
+    "uvicorn-reload": "uvicorn plain_apps:asgi --port PORT --reload",
+    "gunicorn": f"{GUNICORN}:wsgi",
+    "gunicorn-preload": f"{GUNICORN}:wsgi --preload --threads 2 -w 2",
+    "gunicorn-gevent": f"{GUNICORN}:wsgi -k gevent",
+    "gunicorn-asgi": f"{GUNICORN}:asgi -k asgi",
+    "gunicorn-uvicorn": f"{GUNICORN}:asgi -k uvicorn.workers.UvicornWorker",
+    "gunicorn-aiohttp": f"{GUNICORN}:aiohttp -k aiohttp.GunicornWebWorker",
+    "granian": "granian plain_apps:asgi --port PORT --interface asgi",
+    "granian-wsgi": "granian plain_apps:wsgi --port PORT --interface wsgi",
+    "hypercorn": "hypercorn plain_apps:asgi -b 127.0.0.1:PORT",
+    "hypercorn-wsgi": "hypercorn plain_apps:wsgi -b 127.0.0.1:PORT -k trio",
+    "hypercorn-script": "python -m plain_apps hypercorn",
+    "aiohttp": "python -m plain_apps aiohttp",
+    "grpcio": "python -m plain_apps grpc",
+    "grpcio-aio": "python -m plain_apps grpc_aio",
+    "Flask": "flask --app plain_apps:flask run --port PORT",
+    "Flask-reload": "flask --app plain_apps:flask run --port PORT --reload",
+    "Django-reload": "django-admin runserver PORT --settings plain_apps",
+}
+
+
+class Served(NamedTuple):
+    reports: ProviderReports
+    process: Process
+    port: int
+
+    @property
+    def instances(self) -> list[Instance]:
+        records = self.reports.server.node.catalog.service("orders") or {}
+        return [each.instance for each in records.values()]
+
+    async def get(self, path: str = "/") -> int:
+        async with httpx.AsyncClient(timeout=TIMEOUT_S, verify=False) as client:
+            return (await client.get(f"http://127.0.0.1:{self.port}{path}")).status_code
+
+    async def is_ready(self) -> bool:
+        return await self.get("/.waypost-ready") == 200
+
+    async def stop(self) -> None:
+        self.process.send_signal(signal.SIGTERM)
+        await wait_until(lambda: not (self.process.is_running or self.instances), "it has left")
+        assert "Traceback" not in self.process.err
+
+
+@asynccontextmanager
+async def served(line: str, directory: Path, setup: str = "") -> AsyncIterator[Served]:
+    (directory / "plain_apps.py").write_text(Path(__file__).with_name("plain_apps.py").read_text())
+    port = free_port()
+    async with provider_reports() as reports:
+        env = os.environ | {"WAYPOST": reports.address, "PORT": str(port), "SETUP": setup}
+        env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
+        env["PYTHONPATH"] = f"{directory}:{env.get('PYTHONPATH', '')}"
+        command = line.replace("PORT", str(port)).split()
+        with Process(command, own_group=True, env=env, cwd=directory) as process:
+            try:
+                await wait_until(lambda: "Waypost registered" in process.err, "it has registered")
+                yield Served(reports, process, port)
+            finally:
+                print(process)
+
+
+@pytest.mark.parametrize("way", ["command", "function"])
+@pytest.mark.parametrize("name", SERVERS)
+async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path: Path) -> None:
+    prefix, setup = (RUN, "") if way == "command" else ("", INSTRUMENT)
+    async with served(f"{prefix} {SERVERS[name]}", tmp_path, setup) as server:
+        assert [(each.port, each.version) for each in server.instances] == [(server.port, "1")]
+        if "grpc" in name:
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+                await channel.unary_unary("/Orders/Echo")(b"")
+        else:
+            await wait_until(server.is_ready, "the server is ready")
+            await server.get()
+        async with (
+            waypost.connect(server.reports.address) as client,
+            client.watch("orders") as watch,
+        ):
+            await watch.take()
+            await server.stop()
+            assert (await anext(watch)).record.health == "draining"
+
+        if name != "uvicorn-workers":  # The second worker may respond before it reports.
+            assert (await server.reports.take()).requests == 1
+        assert server.process.err.count("It found") == 1
+
+
+async def test_celery_worker_is_registered(tmp_path: Path) -> None:
+    async with served(f"{RUN} python -m plain_apps celery", tmp_path) as server:
+        assert [each.tags for each in server.instances] == [("celery",)]
+        await server.stop()
+
+
+async def test_spawned_workers_inherit_the_call(tmp_path: Path) -> None:
+    async with served("python -m plain_apps spawned", tmp_path) as server:
+        assert [each.version for each in server.instances] == ["1"]
+
+
+@pytest.mark.parametrize("name", ["uvicorn", "gunicorn", "gunicorn-preload", "gunicorn-uvicorn"])
+async def test_own_hook_takes_precedence(name: str, tmp_path: Path) -> None:
+    kind = "asgi" if "uvicorn" in name else "wsgi"
+    setup = f"import waypost; {kind} = waypost.{kind}.registered({kind}, 'orders', version='2')"
+    async with served(f"{RUN}zone a -- {SERVERS[name]}", tmp_path, setup) as server:
+        await wait_until(server.is_ready, "the server is ready")
+        await server.get()
+        assert [(each.version, each.zone) for each in server.instances] == [("2", "a")]
+        await server.stop()
+
+        assert (await server.reports.take()).requests == 1
+        assert server.process.err.count("Waypost registered") == 1
+
+
+async def test_first_of_several_servers_is_registered(tmp_path: Path) -> None:
+    first = free_port()
+    line = f"{RUN} python -m plain_apps several {first} {free_port()}"
+    async with served(line, tmp_path) as server:
+        await wait_until(lambda: server.process.err.count("Select a server") == 2, "it warns")
+
+        assert [(each.port, each.meta["protocol"]) for each in server.instances] == [
+            (first, "grpc")
+        ]
+
+
+async def test_port_selects_a_server(tmp_path: Path) -> None:
+    line = f"{RUN}port PORT -- python -m plain_apps several {free_port()} {free_port()}"
+    async with served(line, tmp_path) as server:
+        await wait_until(server.is_ready, "the server is ready")
+
+        assert [each.port for each in server.instances] == [server.port]
+        assert "It found uvicorn" in server.process.err
+
+
+@pytest.mark.parametrize(
+    ("config", "setup"),
+    [
+        ("when_ready = waypost.gunicorn.registered('orders', version=V)", ""),
+        ("waypost.instrument('orders', version=V)", ""),
+        ("waypost.instrument('orders'); raw_env = ['WAYPOST_VERSION=' + V]", ""),
+        ("", "waypost.instrument('orders', version=V)"),
+    ],
+    ids=["hook", "function", "variable", "worker"],
+)
+async def test_reload_updates_the_version(config: str, setup: str, tmp_path: Path) -> None:
+    start = "import waypost; V = open('VERSION').read()\n"
+    (tmp_path / "gunicorn.conf.py").write_text(start + config)
+    (tmp_path / "VERSION").write_text("1")
+    async with served(SERVERS["gunicorn"], tmp_path, start + setup) as server:
+        assert [each.version for each in server.instances] == ["1"]
+        (tmp_path / "VERSION").write_text("2")
+        server.process.send_signal(signal.SIGHUP)
+
+        await wait_until(lambda: [each.version for each in server.instances] == ["2"], "it is new")
+        await wait_until(server.is_ready, "the server is ready")
