@@ -144,10 +144,15 @@ def _measured(
 
         return measured_factory(app, name, meter, started)
     is_asgi = re.search("asgi|uvicorn", str(server.worker_class.__mro__), re.IGNORECASE)
-    if is_asgi and getattr(server.cfg, "asgi_lifespan", "") != "off":
+    lifespan = getattr(server.worker_class, "CONFIG_KWARGS", {}).get("lifespan")  # for uvicorn
+    arguments = ("scope", "receive", "send") if is_asgi else ("environ", "start_response")
+    # Some workers also accept other objects, such as a Tornado application or a factory.
+    if not is_callable_with(app, *arguments):
+        started()
+        return app
+    if is_asgi and "off" not in (lifespan, getattr(server.cfg, "asgi_lifespan", "")):
         return MeasuredAsgi(app, name, meter, started)
     started()
     if is_asgi:
         return MeasuredAsgi(app, name, meter, lambda: None)
-    # The Tornado worker also accepts Tornado's own applications.
-    return MeasuredWsgi(app, name, meter) if is_callable_with(app, "environ", "respond") else app
+    return MeasuredWsgi(app, name, meter)

@@ -86,6 +86,10 @@ def run_several() -> None:
     import_module("uvicorn").run(asgi, port=PORT)
 
 
+if "plain_apps.NoLifespan" in sys.argv:
+    base = import_module("uvicorn.workers").UvicornWorker
+    NoLifespan = type("NoLifespan", (base,), {"CONFIG_KWARGS": {"lifespan": "off"}})
+
 exec(os.environ["SETUP"])
 if __name__ == "__main__":
     globals()[f"run_{sys.argv[1]}"]()

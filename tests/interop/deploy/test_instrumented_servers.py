@@ -31,11 +31,13 @@ SERVERS = {
     "gunicorn-gevent": f"{GUNICORN}:wsgi -k gevent",
     "gunicorn-asgi": f"{GUNICORN}:asgi -k asgi",
     "gunicorn-uvicorn": f"{GUNICORN}:asgi -k uvicorn.workers.UvicornWorker",
+    "gunicorn-no-lifespan": f"{GUNICORN}:asgi -k plain_apps.NoLifespan",
     "gunicorn-aiohttp": f"{GUNICORN}:aiohttp -k aiohttp.GunicornWebWorker",
     "granian": "granian plain_apps:asgi --port PORT --interface asgi",
     "granian-wsgi": "granian plain_apps:wsgi --port PORT --interface wsgi",
     "hypercorn": "hypercorn plain_apps:asgi -b 127.0.0.1:PORT",
-    "hypercorn-wsgi": "hypercorn plain_apps:wsgi -b 127.0.0.1:PORT -k trio",
+    "hypercorn-wsgi": "hypercorn plain_apps:wsgi -b 127.0.0.1:PORT",
+    "hypercorn-trio": "hypercorn plain_apps:asgi -b 127.0.0.1:PORT -k trio",
     "hypercorn-script": "python -m plain_apps hypercorn",
     "aiohttp": "python -m plain_apps aiohttp",
     "grpcio": "python -m plain_apps grpc",
@@ -109,6 +111,18 @@ async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path
         if name != "uvicorn-workers":  # The second worker may respond before it reports.
             assert (await server.reports.take()).requests == 1
         assert server.process.err.count("It found") == 1
+
+
+async def test_reloader_registers_the_new_code(tmp_path: Path) -> None:
+    def is_reloaded() -> bool:
+        if "reloading" not in server.process.err:  # The reloader may not be watching yet.
+            (tmp_path / "plain_apps.py").touch()
+        return server.process.err.count("Waypost registered") > 1
+
+    async with served(f"{RUN} {SERVERS['Django-reload']}", tmp_path) as server:
+        await wait_until(is_reloaded, "the server has restarted")
+
+        assert len(server.instances) == 1
 
 
 async def test_celery_worker_is_registered(tmp_path: Path) -> None:

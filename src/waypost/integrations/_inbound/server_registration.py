@@ -445,6 +445,7 @@ class ServerRegistration:
     async def _update_version(self, registration: Registration) -> None:
         if self._polling is not None:
             self._polling.cancel()
+        self._readiness.state = "unregistered"  # ``_adopt`` may have run since ``set_version``.
         await registration.update(version=self.details["version"])
         self._polling, self._state = None, "unregistered"
 
