@@ -100,6 +100,8 @@ async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path
         else:
             await wait_until(server.is_ready, "the server is ready")
             await server.get()
+        if name != "uvicorn-workers":  # The second worker may respond before it reports.
+            await wait_until(lambda: server.reports.total().requests, "the request is reported")
         async with (
             waypost.connect(server.reports.address) as client,
             client.watch("orders") as watch,
@@ -108,8 +110,7 @@ async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path
             await server.stop()
             assert (await anext(watch)).record.health == "draining"
 
-        if name != "uvicorn-workers":  # The second worker may respond before it reports.
-            assert (await server.reports.take()).requests == 1
+        assert server.reports.total().requests <= 1
         assert server.process.err.count("It found") == 1
 
 
