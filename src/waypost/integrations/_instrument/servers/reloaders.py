@@ -40,5 +40,5 @@ def _run_parent(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
 
 
 def _run_child(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
-    import_module("waypost.integrations.wsgi")._stop_signal.hold()  # noqa: SLF001
+    import_module("waypost.integrations.wsgi")._stop_signal.hold()
     return wrapped(*args, **kwargs)

@@ -12,7 +12,7 @@ def install(module: Any, name: str) -> None:
     call = _CallOnLoad(partial(install_patches, name, dict(defaults[name])))
     pickle.dumps(call)  # An option that cannot be pickled must not fail the start of a process.
     # Each new process receives a copy of this dictionary.
-    module.current_process()._config["waypost"] = call  # noqa: SLF001
+    module.current_process()._config["waypost"] = call
 
 
 class _CallOnLoad:
