@@ -244,7 +244,26 @@ def test_ctrl_c_is_delivered_once_after_the_drain(
     assert result.code == 0
     assert "Drained" in result.err
     output = sorted(line for line in program.output_lines() if "runs" not in line)
-    assert output == ["program SIGINT", "worker SIGINT", "worker SIGINT"]
+    # As in any terminal, a worker also receives the signal directly.
+    assert output[:3] == ["program SIGINT", "worker SIGINT", "worker SIGINT"]
+
+
+def test_ctrl_c_reaches_the_child_of_a_launcher(cli: Cli, server: str, program: Program) -> None:
+    command = "sh", "-c", 'trap : INT; "$@"; exit 7', "sh", *program.command("simple")
+    with start_on_terminal(cli, "run", "launched", "--", *command, server=server) as terminal:
+        poll_until(program.pids, "the program runs")
+        terminal.type("\x03")
+
+        assert terminal.wait().code == 7
+
+
+def test_program_reads_the_terminal_and_returns_it(cli: Cli, server: str) -> None:
+    shell = "sh", "-c", '"$@"; read line; echo "shell $line" >&2', "sh"
+    command = "run", "reader", "--", "sh", "-c", 'echo "program $(head -n 1)" >&2'
+    with start_on_terminal(cli, *command, server=server, at=shell) as terminal:
+        terminal.type("one\ntwo\n")
+
+        assert {"program one", "shell two"} <= set(terminal.wait().err.splitlines())
 
 
 def test_signal_during_the_registration_still_drains(

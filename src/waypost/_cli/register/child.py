@@ -1,8 +1,8 @@
 """Control of the program that ``waypost run -- CMD`` runs.
 
 The program runs in its own process group, so Ctrl-C reaches it only when the wrapper forwards the
-signal after draining the instance. Under POSIX job control, a background process group cannot read
-from the terminal, so the program inherits standard input only if it is not a terminal.
+signal after draining the instance. Once the program reads from the terminal, as a debugger does,
+its group becomes the foreground group and receives Ctrl-C directly.
 
 The program's parent is the supervisor (``waypost._cli.register.supervisor``), which terminates the
 program if the wrapper is killed.
@@ -96,6 +96,8 @@ class _SupervisedProgram:
         status = self.ended.result()
         # A closed terminal and Ctrl-\ request a stop, although some servers survive these signals.
         if self.exit_code - 128 in self._forwarded & {signal.SIGHUP, signal.SIGQUIT}:
+            return ""
+        if self.exit_code - 128 == signal.SIGINT and os.isatty(0):  # The program received Ctrl-C.
             return ""
         if status >= 0:
             return f"the program exited with code {status}" if status else ""

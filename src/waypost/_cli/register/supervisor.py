@@ -100,6 +100,8 @@ class _Supervisor:
         self._program: subprocess.Popen[bytes] | None = None
         self._is_running = False
         self._kill_at: float | None = None
+        self._terminal = -1
+        """The descriptor of the controlling terminal, or -1."""
 
     def run(self) -> None:
         """Supervise the program until it and all of its descendants have exited."""
@@ -140,9 +142,12 @@ class _Supervisor:
                 self._start()
             elif byte == signal.SIGKILL:
                 self._kill_at = 0.0
-            elif byte in (signal.SIGTSTP, signal.SIGCONT) and self._program is not None:
-                # Send suspend and resume signals to the whole process group, as a terminal does.
-                # Servers do not forward these signals to their workers.
+            elif self._program is not None and (
+                byte in (signal.SIGTSTP, signal.SIGCONT)
+                or (byte == signal.SIGINT and self._is_running and self._has_terminal(os.getpgrp()))
+            ):
+                # A terminal sends these signals to the whole process group, so shells and
+                # launchers such as uv do not forward them.
                 _send(os.killpg, self._program.pid, byte)
             else:
                 self._send(byte)
@@ -154,12 +159,12 @@ class _Supervisor:
             self._kill_at = time.monotonic() + END_S_MAX
 
     def _start(self) -> None:
-        is_terminal = sys.stdin is None or sys.stdin.isatty()
+        with contextlib.suppress(OSError):
+            self._terminal = os.open("/dev/tty", os.O_RDONLY)
         try:
             self._program = subprocess.Popen(
                 self._command,
                 env={**os.environ, **self._env},
-                stdin=subprocess.DEVNULL if is_terminal else None,
                 process_group=0,
                 preexec_fn=self._prepare,  # noqa: PLW1509  (this process has one thread)
             )
@@ -197,13 +202,18 @@ class _Supervisor:
         are_any_left = True
         while are_any_left:
             try:
-                pid, ended = os.waitpid(-1, os.WNOHANG)
+                pid, ended = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
             except ChildProcessError:
                 are_any_left = False
                 continue
             if pid == 0:
                 break
-            if self._program is not None and pid == self._program.pid:
+            if self._program is None or pid != self._program.pid:
+                continue
+            if os.WIFSTOPPED(ended):
+                self._on_suspended(pid, os.WSTOPSIG(ended))
+            else:
+                self._pass_terminal(pid, os.getpgrp())
                 self._is_running = False
                 status = os.waitstatus_to_exitcode(ended)
         if status is not None:
@@ -213,6 +223,30 @@ class _Supervisor:
                 # Send SIGTERM to the remaining children directly.
                 self._send_to_all(signal.SIGTERM)
         return are_any_left
+
+    def _on_suspended(self, program: int, number: int) -> None:
+        """Give the program the terminal if it needs it, or suspend the wrapper along with it."""
+        wrapper = os.getpgrp()
+        if number in (signal.SIGTTIN, signal.SIGTTOU) and self._terminal >= 0:
+            if self._pass_terminal(wrapper, program) or self._has_terminal(program):
+                _send(os.killpg, program, signal.SIGCONT)
+            else:  # The shell runs the command in the background.
+                _send(os.killpg, wrapper, number)
+        elif number == signal.SIGTSTP and self._pass_terminal(program, wrapper):
+            _send(os.killpg, wrapper, number)
+
+    def _has_terminal(self, group: int) -> bool:
+        with contextlib.suppress(OSError):
+            return os.tcgetpgrp(self._terminal) == group
+        return False
+
+    def _pass_terminal(self, old_group: int, new_group: int) -> bool:
+        """Change the foreground process group. Return False if it was not ``old_group``."""
+        with contextlib.suppress(OSError):
+            if self._has_terminal(old_group):
+                os.tcsetpgrp(self._terminal, new_group)
+                return True
+        return False
 
     def _report(self, line: str) -> None:
         # Ignore the error if the parent process has already exited.
