@@ -273,7 +273,8 @@ class _Threads:
 
 
 _threads = _Threads()
-atexit.register(_threads.close_all)
+close_all_clients: Final = _threads.close_all
+atexit.register(close_all_clients)
 after_fork(_threads.leave_behind)
 pause_during_forks(_threads.run_soon)
 

@@ -9,11 +9,13 @@ The master process holds the registration, so the instance survives worker resta
 
 import os
 import re
+import signal
 from collections.abc import Callable
 from typing import Any, Final, Unpack
 
 from waypost._client.options import VERSION_VARIABLE
 from waypost._client.os_threads import refuse_eventlet, start_thread
+from waypost._client.thread import close_all_clients
 from waypost.errors import Invalid
 from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
 from waypost.integrations._inbound.load_meter import LoadMeter
@@ -88,7 +90,10 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             # requests, so there is nothing to measure.
             if server.pid == os.getpid():
                 return app
-            return _measured(server, app, name, meter, started)
+            app = _measured(server, app, name, meter, started)
+            if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+                signal.signal(signal.SIGTERM, _report_and_exit)
+            return app
 
         def halt(reason: str | None = None, exit_status: int = 0, halt: Any = server.halt) -> None:
             """Stop the master, which gives up if a new worker cannot load the application."""
@@ -101,6 +106,13 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
         registration.start(lambda: found if workers.has_started() else _NO_WORKER)
 
     return when_ready
+
+
+def _report_and_exit(number: int, _frame: object) -> None:
+    """Send the last reports of a uvicorn worker, which ends with SIGTERM and skips ``atexit``."""
+    signal.signal(number, signal.SIG_DFL)
+    close_all_clients()
+    signal.raise_signal(number)
 
 
 def _address_of(server: Any, options: HookOptions) -> Listening:

@@ -114,6 +114,15 @@ async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path
         assert server.process.err.count("It found") == 1
 
 
+@pytest.mark.parametrize("name", ["gunicorn-uvicorn", "gunicorn-no-lifespan"])
+async def test_worker_sends_its_last_report(name: str, tmp_path: Path) -> None:
+    async with served(f"{RUN} {SERVERS[name]}", tmp_path) as server:
+        await server.get()
+        await server.stop()
+
+        assert (await server.reports.take()).requests == 1
+
+
 async def test_reloader_registers_the_new_code(tmp_path: Path) -> None:
     def is_reloaded() -> bool:
         if "reloading" not in server.process.err:  # The reloader may not be watching yet.
