@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_port
-from tests.support.processes import Cli
+from tests.support.processes import Cli, Process
 from waypost._client.blocking import BlockingRegistry
 
 HOOKED = """
@@ -25,6 +25,13 @@ import socket, sys
 listeners = [socket.create_server(("127.0.0.2", int(port))) for port in sys.argv[1:]]
 while True:
     listeners[0].accept()
+"""
+MIXED = """
+import socket, sys
+from aiohttp import web
+
+listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+web.run_app(web.Application(), host="127.0.0.1", port=0)
 """
 
 
@@ -79,6 +86,21 @@ def test_python_without_waypost_warns_once_and_is_registered(
         process.wait_for_stderr(f"at 127.0.0.2:{port} ")
 
         assert process.stop().err.count(warning) == 1
+
+
+def test_program_that_no_hook_registers_gets_a_warning(cli: Cli, server: str) -> None:
+    def start(*command: str) -> Process:
+        port = str(free_port())
+        return cli.start("run", "missed", "--port", port, "--", *command, port, server=server)
+
+    false_match = f"if False: import uvicorn; uvicorn.run()\n{UNHOOKED}"
+    with (  # The programs run together, because each warning takes 10 s.
+        start(sys.executable, "-c", false_match) as replaced,
+        start(sys.executable, "-c", MIXED) as other_port,
+        start("env", sys.executable, "-c", MIXED) as claimed,
+    ):
+        for process in replaced, other_port, claimed:
+            process.wait_for_stderr("no hook has found its server")
 
 
 def test_ambiguous_port_is_not_guessed(cli: Cli, server: str) -> None:

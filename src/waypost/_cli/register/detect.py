@@ -1,10 +1,12 @@
 """Finds out, without running a Python program, whether it starts a server that has a hook.
 
 ``waypost run`` must choose between ``exec`` and the wrapper before the program starts. The wrapper
-works for every program, because it gives way to a hook, so every unclear case gets the wrapper.
+works for every program, because a hook can take over, so every unclear case gets the wrapper. After
+a false match, ``launch`` warns that the program is not registered.
 """
 
 import ast
+import os
 import re
 import shutil
 import subprocess
@@ -36,7 +38,7 @@ _SERVER_CALLS: Final = {
 }
 """The functions and methods with which a program that imports the package starts a server."""
 _OTHER_SERVERS: Final = {"bjoern", "cheroot", "daphne", "eventlet", "flask_socketio", "waitress"}
-_OTHER_CALLS: Final = {"listen", "serve_forever"}
+_OTHER_CALLS: Final = {"listen", "serve_forever", *(each for each in dir(os) if each[:4] == "exec")}
 """With these imports or calls, a program may choose a server without a hook when it runs."""
 _TRACERS: Final = ("opentelemetry-instrument", "ddtrace-run")
 """Launchers that replace themselves with the rest of their command line."""
@@ -184,5 +186,5 @@ def _calls(tree: ast.AST) -> Iterator[str]:
             names = ast.unparse(node.func).split(".")
             if names[-1] == "Granian" and not re.search("(?i)[aw]sgi", ast.unparse(node)):
                 continue
-            if len(names) != 2 or names[0] not in sys.stdlib_module_names:
+            if names[1:] != ["run"] or names[0] not in sys.stdlib_module_names:
                 yield names[-1]

@@ -40,14 +40,14 @@ from waypost._client.options import NOT_REGISTERED, REGISTER_VARIABLE, is_on
 from waypost._client.registration import drain_to_stop, note_crash
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Unavailable, WaypostError
-from waypost.integrations._instrument.launch import WRAPPER_VARIABLE
-from waypost.model import split_lane, validate_service
+from waypost.integrations._instrument.launch import (
+    CLAIMS_VARIABLE,
+    NO_HOOK,
+    WAIT_FOR_PORT_S,
+    claim_message,
+)
+from waypost.integrations._options import service_of
 
-WAIT_FOR_PORT_S: Final = 10.0
-"""How long to wait for the program to open its port before printing a warning.
-
-Most servers open their port well within this time.
-"""
 RETRY_S: Final = 1.0
 """The delay between registration attempts.
 
@@ -122,7 +122,7 @@ class Provider:
         self._claims = socket.socket(type=socket.SOCK_DGRAM)
         self._claims.bind(("127.0.0.1", 0))
         self._claims.setblocking(False)
-        env = env | {WRAPPER_VARIABLE: f"{self._claims.getsockname()[1]} {self._secret}"}
+        env = env | {CLAIMS_VARIABLE: f"{self._claims.getsockname()[1]} {self._secret}"}
         if sys.platform == "win32":
             from waypost._cli.register.windows import start_program
 
@@ -153,6 +153,8 @@ class Provider:
                 return await self._run(registry)
             finally:
                 await self._program.close()
+                if self._claims is not None:
+                    self._claims.close()
 
     async def _is_replaced(self) -> bool:
         """Return True if the port still accepts connections after the main process has exited."""
@@ -215,18 +217,29 @@ class Provider:
                 warn(f"The program is still running but is no longer registered. {error}")
                 self._registration = None
 
-        claim = f"{self._secret} {split_lane(validate_service(self._name))[0]}".encode()
+        async def receive(*expected: bytes) -> bytes:
+            loop = asyncio.get_running_loop()
+            # Windows raises an error unless the buffer can hold any datagram.
+            while (message := await loop.sock_recv(claims, 65536)) not in expected:
+                pass
+            return message
+
+        first = claim_message(self._secret, service_of(self._name), is_final=False)
+        final = claim_message(self._secret, service_of(self._name), is_final=True)
         async with asyncio.TaskGroup() as tasks:
             living = tasks.create_task(live())
-            with claims:
-                # Windows raises an error unless the buffer can hold any datagram.
-                while await asyncio.get_running_loop().sock_recv(claims, 65536) != claim:
-                    pass
+            received = await receive(first, final)
             await self._finish_attempt()
             living.cancel()
         registration, self._registration, self._load = self._registration, None, None
         if registration is not None:  # The program opened a port before its hook started.
             await registration.leave()
+        if received != final:
+            try:
+                async with asyncio.timeout(WAIT_FOR_PORT_S):
+                    await receive(final)
+            except TimeoutError:
+                warn(NO_HOOK)
         return exits.OK
 
     async def _live(self, registry: waypost.Registry) -> int:

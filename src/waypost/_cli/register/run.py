@@ -31,9 +31,11 @@ from waypost._client.options import (
 )
 from waypost.integrations._instrument.launch import (
     ARGUMENTS_VARIABLE,
-    WRAPPER_VARIABLE,
+    CLAIMS_VARIABLE,
+    MAIN_VARIABLE,
     python_path,
 )
+from waypost.integrations._options import service_of
 
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _VARIABLES: Final = {"lane": LANE_VARIABLE, "zone": ZONE_VARIABLE, "version": VERSION_VARIABLE}
@@ -103,7 +105,7 @@ def run(
     Exit codes: that of the program, 128 + N if it was killed by signal N,
     or 126 or 127 if it cannot be run.
     """
-    if stop_signal is not None and sys.platform == "win32":
+    if stop_signal not in (None, "TERM") and sys.platform == "win32":
         raise click.UsageError(
             "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
             "--stop-signal."
@@ -124,10 +126,11 @@ def run(
         values = details | {"drain": drain, "linger": linger}
         chosen = {key: values[key] for key in values if is_given(key) and key not in _VARIABLES}
         env[ARGUMENTS_VARIABLE] = msgspec.json.encode([name, chosen]).decode()
-        if python and python.find_server():
+        # Windows has no exec, so a second process stays in any case.
+        if sys.platform != "win32" and python and python.find_server():
             connect_options(server)  # A hook would only log an invalid address.
-            return _replace(command, env)
-    provider.wrap(command, env, stop_signal, linger)
+            return _replace(command, env | {MAIN_VARIABLE: f"{os.getpid()} {service_of(name)}"})
+    provider.wrap(command, env | {ADDRESS_VARIABLE: server}, stop_signal, linger)
     client_calls.log_warnings()
     return client_calls.run(provider.run(server), f"register {name!r}", server)
 
@@ -137,9 +140,11 @@ def _environment(server: str, namespace: str | None, details: Mapping[str, Any])
     env = {variable: details[key] for key, variable in _VARIABLES.items() if details[key]}
     if namespace is not None:  # The program finds any other source by itself.
         env[NAMESPACE_VARIABLE] = namespace or NO_NAMESPACE
-    # An enclosing 'waypost run' may have set these two.
-    env[ARGUMENTS_VARIABLE] = env[WRAPPER_VARIABLE] = ""
-    return env | {ADDRESS_VARIABLE: server, "PYTHONPATH": python_path()}
+    if is_given("server"):  # The default would take precedence over the program's .env file.
+        env[ADDRESS_VARIABLE] = server
+    # An enclosing 'waypost run' may have set these variables.
+    env[ARGUMENTS_VARIABLE] = env[CLAIMS_VARIABLE] = env[MAIN_VARIABLE] = ""
+    return env | {"PYTHONPATH": python_path()}
 
 
 def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:

@@ -12,7 +12,6 @@ from typing import Final, Protocol
 from waypost._client.application import SafeLogger
 from waypost._client.own_host import may_be_local
 from waypost.integrations._inbound.own_address import Listening, accepts_connections, is_listening
-from waypost.integrations._instrument.launch import claim
 from waypost.integrations._options import service_of
 
 log = SafeLogger("waypost.integrations")
@@ -79,7 +78,6 @@ class DetectedServer:
                     self.stop()
                     return ""
             self._is_selected = True
-            claim(self.key[0])
             eligible = (each for each in running_servers() if port is None or each._is_selected)
             if (first := next(eligible, self)) is not self:
                 log.warning(

@@ -215,7 +215,7 @@ class ServerRegistration:
             return
         # The port may select a server without a hook, which the wrapper must register.
         if not (self.detected and self.detected.has_other_port(self.details.get("port"))):
-            claim(split_lane(self._service)[0])
+            claim(self._key[0], is_final=False)
         if self.detected is not None:
             find = self.detected.if_selected(self, find, self.details.get("port"))
         else:
@@ -233,6 +233,7 @@ class ServerRegistration:
 
         def serve(found: Listening) -> bool:
             """Keep the server registered. Return True if the process may start another one."""
+            claim(self._key[0], is_final=True)
             self._hooked.note_start()
             self._hooked.socket = found
             if not options.registers:

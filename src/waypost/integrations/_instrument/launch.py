@@ -1,9 +1,11 @@
 """The messages between ``waypost run`` and the Python processes of its program.
 
-The command passes the arguments of ``instrument`` in an environment variable. If it stays as the
-wrapper, it also passes a UDP port on the loopback address. A hook sends a *claim* to that port
-when it starts, and the wrapper then leaves the registration and the drain to the hook. Unlike a
-pipe or a file, a datagram works through any launcher and needs no writable directory.
+The command passes the arguments of ``instrument`` in an environment variable. A hook sends a
+*claim* to a UDP port on the loopback address when it starts, and a final claim when it has found
+its server. Unlike a pipe or a file, a datagram works through any launcher and needs no directory.
+
+The wrapper receives the claims, and leaves the registration and the drain to the hook. Without a
+wrapper, the program's main process receives them. Both warn if the final claim does not arrive.
 """
 
 import os
@@ -15,8 +17,16 @@ from waypost.integrations._instrument.patches import install_on_import
 
 ARGUMENTS_VARIABLE = "_WAYPOST_RUN"
 """The name and the options as a JSON list, or "" if no server is to be hooked."""
-WRAPPER_VARIABLE = "_WAYPOST_WRAPPER"
-"""The wrapper's "PORT SECRET", or "". The secret keeps other users from sending a claim."""
+CLAIMS_VARIABLE = "_WAYPOST_CLAIMS"
+"""The "PORT SECRET" for claims, or "". The secret keeps other users from sending a claim."""
+MAIN_VARIABLE = "_WAYPOST_MAIN"
+"""The "PID SERVICE" of a program that has replaced the command, or ""."""
+WAIT_FOR_PORT_S = 10.0
+"""How long a program may take to serve without a warning. Most servers need far less time."""
+NO_HOOK = (
+    "The program is not registered yet, because no hook has found its server. Unless it is still "
+    "starting, add '--stop-signal TERM', with which 'waypost run' registers it without a hook."
+)
 _OPENTELEMETRY = "opentelemetry.instrumentation.auto_instrumentation"
 
 
@@ -45,6 +55,35 @@ def instrument_program() -> None:
 
         options["checks"] = [Check(**each) for each in options["checks"]]
     install_patches(name, options)
+    pid, _, service = os.environ.get(MAIN_VARIABLE, "").partition(" ")
+    if pid == str(os.getpid()):
+        _expect_final_claim(service)
+
+
+def _expect_final_claim(service: str) -> None:
+    """Warn unless a hook finds its server in time. The thread uses nothing that gevent patches."""
+    import _socket
+    import _thread
+    from contextlib import closing, suppress
+
+    receiver, secret = _socket.socket(type=_socket.SOCK_DGRAM), os.urandom(16).hex()
+    receiver.bind(("127.0.0.1", 0))
+    receiver.settimeout(WAIT_FOR_PORT_S)
+    os.environ[CLAIMS_VARIABLE] = f"{receiver.getsockname()[1]} {secret}"
+    final = claim_message(secret, service, is_final=True)
+
+    def wait() -> None:
+        with suppress(OSError), closing(receiver):
+            try:
+                while receiver.recv(len(final)) != final:
+                    pass
+            except TimeoutError:
+                os.write(2, f"waypost: {NO_HOOK}\n".encode())
+
+    start = _thread.start_new_thread
+    if monkey := sys.modules.get("gevent.monkey"):  # The program's sitecustomize has already run.
+        start = monkey.get_original("_thread", "start_new_thread")
+    start(wait, ())
 
 
 def install(module: ModuleType) -> None:
@@ -58,13 +97,19 @@ def install(module: ModuleType) -> None:
     vars(module)["execl"] = execl_with_path
 
 
-def claim(service: str) -> None:
-    """Notify the wrapper, if there is one, that a hook registers the service."""
-    if wrapper := os.environ.get(WRAPPER_VARIABLE):
+def claim_message(secret: str, service: str, *, is_final: bool) -> bytes:
+    return f"{secret} {service} {is_final:d}".encode()
+
+
+def claim(service: str, *, is_final: bool) -> None:
+    """Notify ``waypost run``, if it has started the program, that a hook registers the service."""
+    if receiver := os.environ.get(CLAIMS_VARIABLE):
         import socket
         from contextlib import suppress
 
-        port, _, secret = wrapper.partition(" ")
-        # A process in another network namespace cannot reach the wrapper.
+        port, _, secret = receiver.partition(" ")
+        # A process in another network namespace cannot reach the port.
         with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as sender:
-            sender.sendto(f"{secret} {service}".encode(), ("127.0.0.1", int(port)))
+            sender.sendto(
+                claim_message(secret, service, is_final=is_final), ("127.0.0.1", int(port))
+            )
