@@ -100,8 +100,8 @@ async def test_old_library_gets_one_warning_and_works(old_packages: Path) -> Non
 
     first, second = (await run_caller(INSTRUMENT, program, packages=old_packages)).splitlines()
 
-    assert "1.26.20 is older than 2.0.2" in first
-    assert "3.11.18 is older than 3.14.1" in second
+    assert "urllib3>=2.0.2" in first
+    assert "aiohttp>=3.14.1" in second
 
 
 def has_valid_signature(request: web.Request) -> bool:

@@ -30,6 +30,11 @@ server = HTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 balancer = waypost.Balancer(f"static:orders=127.0.0.1:{server.server_port}")
 print(PoolManager(balancer).request("GET", "http://orders/").status)
+waypost.instrument(registry=f"static:orders=127.0.0.1:{server.server_port}")
+import urllib.request, urllib3
+
+URL = "http://orders.waypost/"
+print(urllib.request.urlopen(URL).status, urllib3.request("GET", URL).status)
 print(all(getattr(waypost, name) for name in waypost.__all__), bool(waypost.asgi.registered))
 for attempt in (
     lambda: getattr(waypost, "GRPC".lower()),
@@ -143,6 +148,7 @@ def test_bundle_leaves_out_unused_libraries(tmp_path: Path) -> None:
 
     assert output_of(tmp_path / "dist/program/program") == [
         "200",
+        "200 200",
         "True True",
         *(
             f"This bundle lacks {name}. Run PyInstaller again with --hidden-import {name}."

@@ -47,6 +47,14 @@ def test_failed_patch_warns_once_and_the_import_succeeds() -> None:
     assert "cannot instrument this version of colorsys" in warning
 
 
+def test_warning_for_an_old_library_has_the_upgrade_command() -> None:
+    (warning,) = warnings_of(
+        "import aiohttp, waypost; aiohttp.__version__ = '3.13.2'; waypost.instrument()"
+    )
+
+    assert 'pip install "aiohttp>=3.14.1"' in warning
+
+
 @pytest.mark.parametrize(
     ("line", "source", "server"),
     [
@@ -60,6 +68,7 @@ def test_failed_patch_warns_once_and_the_import_succeeds() -> None:
         ("app.py", "import flask, waitress; app.run() if debug else waitress.serve(app)", ""),
         ("app.py", "import flask, subprocess; subprocess.run('nginx')", ""),
         ("app.py", "import aiohttp; aiohttp.ClientSession()", ""),
+        ("app.py", "import flask, os; app.run() if debug else os.execvp('uwsgi', [])", ""),
         ("app.py worker", "import celery", "celery"),
         ("app.py flower", "import celery", ""),
     ],

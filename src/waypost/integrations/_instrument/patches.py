@@ -16,6 +16,10 @@ _patches: dict[str, dict[str, tuple[object, ...]]] = {}
 """The arguments of each patch of each library."""
 
 
+class TooOldError(Exception):
+    """A patch needs a newer library. The message is the complete warning."""
+
+
 def install_on_import(library: str, patch: str, *arguments: object) -> None:
     """Call ``install(module, *arguments)`` of the module ``patch`` once ``library`` is imported."""
     if not _patches:
@@ -36,6 +40,8 @@ def warn(message: str) -> None:
 def _install(library: str, patch: str, module: ModuleType) -> None:
     try:
         import_module(patch).install(module, *_patches[library][patch])
+    except TooOldError as error:
+        warn(str(error))
     except Exception as error:  # noqa: BLE001
         warn(
             f"Waypost cannot instrument this version of {library} ({error}). Install a version "

@@ -15,6 +15,8 @@
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
+from waypost.integrations._instrument.patches import TooOldError
+
 if TYPE_CHECKING:
     from waypost.integrations._outbound.balancer import Balancer
 
@@ -66,4 +68,8 @@ def is_older(library: Any, oldest: tuple[int, ...]) -> bool:
 def require(library: Any, oldest: tuple[int, ...]) -> None:
     """Raise an error if a library is older than its extra in ``pyproject.toml`` allows."""
     if is_older(library, oldest):
-        raise RuntimeError(f"{library.__version__} is older than {'.'.join(map(str, oldest))}")
+        name, version = library.__name__, ".".join(map(str, oldest))
+        raise TooOldError(
+            f"{name} {library.__version__} is too old to call hosts that end in .waypost. If the "
+            f'program needs such calls, run: pip install "{name}>={version}"'
+        )

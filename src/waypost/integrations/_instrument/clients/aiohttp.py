@@ -7,7 +7,8 @@ functions here therefore return their awaitables.
 import asyncio
 import inspect
 import sys
-from functools import cache, partial, wraps
+from functools import cache, wraps
+from types import MethodType
 from typing import Any
 
 from waypost.integrations._instrument.clients import balancer_for, is_service, require
@@ -37,13 +38,27 @@ def install(module: Any, registry: Any) -> None:
     alone = (middleware,)
 
     def build(handler: Any, middlewares: Any) -> Any:
-        return partial(send, handler) if middlewares is alone else plain_build(handler, middlewares)
+        if middlewares is alone:
+            return MethodType(send, handler)  # This is faster to create and call than a partial.
+        return plain_build(handler, middlewares)
 
     @wraps(plain)
-    def request(self: Any, method: str, str_or_url: Any, **options: Any) -> Any:
-        if (own := options.get("middlewares")) is None:
-            own = self._middlewares
-        options["middlewares"] = (*own, middleware) if own else alone
+    def request(
+        self: Any,
+        method: str,
+        str_or_url: Any,
+        *,
+        allow_redirects: bool = True,
+        middlewares: Any = None,
+        **options: Any,
+    ) -> Any:
+        own = self._middlewares if middlewares is None else middlewares
+        chain = (*own, middleware) if own else alone
+        if not options:  # Unpacking even an empty dictionary makes the call slower.
+            return plain(
+                self, method, str_or_url, allow_redirects=allow_redirects, middlewares=chain
+            )
+        options["allow_redirects"], options["middlewares"] = allow_redirects, chain
         return plain(self, method, str_or_url, **options)
 
     # ``mock.patch`` must still replace the method with an ``AsyncMock``.
