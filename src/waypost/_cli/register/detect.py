@@ -84,7 +84,8 @@ def parse_python(command: Sequence[str]) -> PythonCommand | None:
             del words[0]
     if not words or (path := shutil.which(words[0])) is None:
         return None
-    interpreter, *words = *_interpreter_of(path), path, *words[1:]
+    words = [*_interpreter_of(path), path, *words[1:]]
+    interpreter = words.pop(0)
     if not _PYTHON.fullmatch(Path(interpreter).name):
         return None
     flags = ""

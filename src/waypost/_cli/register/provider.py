@@ -41,11 +41,10 @@ from waypost._client.registration import drain_to_stop, note_crash
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Unavailable, WaypostError
 from waypost.integrations._instrument.launch import (
-    CLAIMS_VARIABLE,
     NO_HOOK,
     WAIT_FOR_PORT_S,
-    claim_message,
 )
+from waypost.integrations._launcher import CLAIMS_VARIABLE, claim_message
 from waypost.integrations._options import service_of
 
 RETRY_S: Final = 1.0
@@ -102,7 +101,8 @@ class Provider:
     def validate(self) -> None:
         """Raise ``Invalid`` for wrong settings, without connecting to the registry."""
         port = self._details["port"]
-        details = self._details | {"port": PLACEHOLDER_PORT if port is None else port}
+        details = self._details.copy()
+        details["port"] = PLACEHOLDER_PORT if port is None else port
 
         async def validate() -> None:
             async with waypost.connect("static:", namespace=self._namespace) as registry:

@@ -31,10 +31,10 @@ from waypost._client.options import (
 )
 from waypost.integrations._instrument.launch import (
     ARGUMENTS_VARIABLE,
-    CLAIMS_VARIABLE,
     MAIN_VARIABLE,
     python_path,
 )
+from waypost.integrations._launcher import CLAIMS_VARIABLE
 from waypost.integrations._options import service_of
 
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")

@@ -67,7 +67,7 @@ from waypost.integrations._inbound.workers import (
     join_workers,
     supervisor_id,
 )
-from waypost.integrations._instrument.launch import claim
+from waypost.integrations._launcher import claim
 from waypost.integrations._options import HookOptions, validate_hook_options
 from waypost.model import Instance, split_lane, validate_service
 from waypost.model._limits import META_PAIRS_MAX

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from waypost.integrations._instrument import clients, servers
 from waypost.integrations._instrument.patches import install_on_import, warn
+from waypost.integrations._launcher import defaults
 
 if TYPE_CHECKING:
     from waypost.integrations._options import HookOptions
@@ -58,7 +59,7 @@ def install_patches(name: str | None, options: dict[str, Any]) -> None:
         install_on_import(library, f"{clients.__name__}.{patch}", registry)
     if name is not None:
         _names.append(name)
-        servers.defaults[_names[0]] = _options
+        defaults[_names[0]] = _options
         if name != _names[0]:
             ignored.append("name")
         for library, patch in servers.PATCHES.items():

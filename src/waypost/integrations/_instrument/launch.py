@@ -14,11 +14,10 @@ from types import ModuleType
 
 from waypost.integrations._instrument import install_patches
 from waypost.integrations._instrument.patches import install_on_import
+from waypost.integrations._launcher import CLAIMS_VARIABLE, claim_message
 
 ARGUMENTS_VARIABLE = "_WAYPOST_RUN"
 """The name and the options as a JSON list, or "" if no server is to be hooked."""
-CLAIMS_VARIABLE = "_WAYPOST_CLAIMS"
-"""The "PORT SECRET" for claims, or "". The secret keeps other users from sending a claim."""
 MAIN_VARIABLE = "_WAYPOST_MAIN"
 """The "PID SERVICE" of a program that has replaced the command, or ""."""
 WAIT_FOR_PORT_S = 10.0
@@ -95,21 +94,3 @@ def install(module: ModuleType) -> None:
         execl(*arguments)
 
     vars(module)["execl"] = execl_with_path
-
-
-def claim_message(secret: str, service: str, *, is_final: bool) -> bytes:
-    return f"{secret} {service} {is_final:d}".encode()
-
-
-def claim(service: str, *, is_final: bool) -> None:
-    """Notify ``waypost run``, if it has started the program, that a hook registers the service."""
-    if receiver := os.environ.get(CLAIMS_VARIABLE):
-        import socket
-        from contextlib import suppress
-
-        port, _, secret = receiver.partition(" ")
-        # A process in another network namespace cannot reach the port.
-        with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as sender:
-            sender.sendto(
-                claim_message(secret, service, is_final=is_final), ("127.0.0.1", int(port))
-            )

@@ -47,7 +47,8 @@ def open_by_name(
     if options.get("timeout", Timeout.DEFAULT_TIMEOUT) is Timeout.DEFAULT_TIMEOUT:
         options["timeout"] = pool.timeout
     options["body_pos"] = set_file_position(options.get("body"), options.get("body_pos"))
-    sent = options | {"redirect": False, "assert_same_host": False, "body_pos": None}
+    sent = options.copy()
+    sent.update(redirect=False, assert_same_host=False, body_pos=None)
     if text_of(sent["headers"].get("Authorization")).startswith("AWS4-"):
         # The signature covers the host, so an instance's own DNS name must not replace it.
         sent["headers"] = {"Host": host_header(pool.host, pool.port, pool.scheme)} | {

@@ -4,10 +4,7 @@ Each patch is on a function that the server looks up after it has loaded the app
 application may therefore call ``instrument`` itself, and its own hook is known in time.
 """
 
-from typing import Any, Final
-
-defaults: Final[dict[str, dict[str, Any]]] = {}
-"""The options of ``instrument`` by service name. They apply where a hook sets none."""
+from typing import Final
 
 PATCHES: Final[dict[str, str]] = {
     "aiohttp.web_runner": "aiohttp",

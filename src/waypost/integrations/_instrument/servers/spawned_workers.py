@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from waypost.integrations._instrument import install_patches
-from waypost.integrations._instrument.servers import defaults
+from waypost.integrations._launcher import defaults
 
 
 def install(module: Any, name: str) -> None:
