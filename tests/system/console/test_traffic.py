@@ -40,12 +40,12 @@ def wait_for_refresh(page: Page) -> None:
 def operate_split_and_rollout(page: Page) -> None:
     split, rollout = page.locator("section.split"), page.locator(".rollout")
     act(page, "Set split", {"Share of 2.14": "100"})
-    expect(split.locator("tr", has_text="2.14")).to_contain_text("100%")
+    expect(split.locator("tr", has=page.get_by_text("2.14", exact=True))).to_contain_text("100%")
     expect(page.locator("tr", has_text="2.14 = 100%")).to_be_visible()
 
     act(page, "Start rollout", {"New version": "2.16", "Steps": "10, 50"})
     expect(rollout).to_contain_text(re.compile(r"2\.16 running.*Old versions.*2\.16 \(new\)"))
-    expect(split.locator("tr", has_text="2.16")).to_contain_text("10%")
+    expect(split.locator("tr", has=page.get_by_text("2.16", exact=True))).to_contain_text("10%")
     expect(split.locator(".reasons")).to_contain_text(re.compile(r"2\.16 canary\s*Step 1"))
     expect(split.get_by_role("button")).to_have_count(0)
     assert faults_of(page) == []
