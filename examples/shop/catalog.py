@@ -1,4 +1,4 @@
-"""The catalog (Django) serves the products. Its Waypost hook is in gunicorn.conf.py."""
+"""The catalog (Django) serves the products."""
 
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
@@ -24,6 +24,6 @@ def product(_request: HttpRequest, product_id: int) -> JsonResponse:
 
 urlpatterns = [path("products/<int:product_id>", product)]
 
-# Consumers send the service name in the Host header.
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["catalog"])
+# Calls and health checks send one of these names in the Host header.
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["catalog", "catalog.waypost"])
 app = get_wsgi_application()

@@ -8,8 +8,6 @@ from uuid import uuid4
 
 import httpx
 
-import waypost
-
 PAUSE_S = 0.04
 """Ten to twenty orders per second let a rollout decide quickly, and use little CPU."""
 REPORT_S = 2
@@ -19,11 +17,8 @@ REPORT_S = 2
 def main() -> None:
     placed = failed = 0
     report_at = 0.0
-    # Customers who use the gateway need no Waypost client.
-    gateway = os.environ.get("SHOP_GATEWAY")
-    transport = httpx.HTTPTransport() if gateway else waypost.httpx.Transport()
-    url = gateway or "http://storefront"
-    with httpx.Client(base_url=url, transport=transport, timeout=10) as client:
+    url = os.environ.get("SHOP_GATEWAY", "http://storefront.waypost")
+    with httpx.Client(base_url=url, timeout=10) as client:
         while True:
             order = {"product": random.randint(1, 3), "quantity": random.randint(1, 4)}
             try:

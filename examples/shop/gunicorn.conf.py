@@ -1,10 +1,5 @@
 """The gunicorn configuration of the catalog."""
 
-from release import INSTANCE, VERSION
-
-import waypost
-
 bind = "127.0.0.1:0"  # Any free port works, because consumers get it from Waypost.
 threads = 4
 control_socket_disable = True  # All instances would share one socket in the home directory.
-when_ready = waypost.gunicorn.registered("catalog", id=INSTANCE, version=VERSION)

@@ -7,6 +7,7 @@ the lock shows whether the process still runs, and a reused pid never receives a
 import contextlib
 import fcntl
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -27,7 +28,7 @@ def start(name: str, command: str, **variables: str) -> None:
     with (RUN / f"{name}.pid").open("w") as pid, (RUN / f"{name}.log").open("a") as log:
         fcntl.flock(pid, fcntl.LOCK_EX)
         process = subprocess.Popen(
-            [sys.executable, "-u", "-m", *command.split()],
+            [sys.executable, "-u", "-m", *shlex.split(command)],
             cwd=HERE,
             env=os.environ | variables,
             stdin=subprocess.DEVNULL,

@@ -5,23 +5,20 @@ from pathlib import Path
 
 import httpx
 from celery import Celery
-from release import INSTANCE, VERSION
-
-import waypost
 
 # A SQLite file is the broker, so that the example needs neither Redis nor RabbitMQ. Celery's
 # filesystem broker would not do, because its worker can read a message that is not yet written.
 app = Celery("receipts", broker=f"sqla+sqlite:///{Path(__file__).parent}/.run/broker.db")
 app.conf.worker_enable_remote_control = False  # This broker cannot broadcast.
-waypost.celery.registered(app, "receipts", id=INSTANCE, version=VERSION)
 
 
 @cache
 def http() -> httpx.Client:
-    return httpx.Client(transport=waypost.httpx.Transport())
+    return httpx.Client()
 
 
 @app.task(autoretry_for=[httpx.HTTPError], retry_backoff=True)
 def send(order_id: str, product_id: int, cents: int) -> None:
-    product = http().get(f"http://catalog/products/{product_id}").raise_for_status().json()
+    response = http().get(f"http://catalog.waypost/products/{product_id}")
+    product = response.raise_for_status().json()
     print(f"Receipt for order {order_id}: {product['name']}, ${cents / 100:.2f}")

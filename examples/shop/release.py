@@ -1,6 +1,5 @@
-"""The settings that a deployment gives each process. Waypost does not read these variables."""
+"""The version from 'waypost run --version', so that one file can act as several releases."""
 
 import os
 
-INSTANCE = os.environ.get("SHOP_INSTANCE")
-VERSION = os.environ.get("SHOP_VERSION", "1.0")
+VERSION = os.environ.get("WAYPOST_VERSION", "1.0")

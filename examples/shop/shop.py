@@ -28,6 +28,7 @@ SERVICES = {
     "payments": "payments",
     "receipts": "celery --app receipts worker --pool solo --without-mingle --without-gossip",
 }
+PYTHON = f"{shlex.quote(sys.executable)} -u -m"
 FIRST_INSTANCES = ["storefront", "catalog", "catalog", "payments", "payments", "receipts"]
 NODE_READY = '"event": "ready"'
 REGISTERED = "Waypost registered"
@@ -65,13 +66,14 @@ def start_cluster() -> None:
 
 def start_instance(service: str, version: str, lane: str = "") -> str:
     name = f"{service}-{len(processes.names(service)) + 1}"
+    options = f"--id {name} --version {shlex.quote(version)}"
+    if service == "storefront":
+        options += " --linger 3s"  # A gateway learns of a drain only at its next poll.
     processes.start(
         name,
-        SERVICES[service],
+        f"waypost run {service} {options} -- {PYTHON} {SERVICES[service]}",
         WAYPOST=f"@{RUN}/{'developer' if lane else service}.waypost",
         WAYPOST_LANE=lane,
-        SHOP_INSTANCE=name,
-        SHOP_VERSION=version,
     )
     return name
 
@@ -82,7 +84,7 @@ def token_of(identity: str) -> str:
 
 def start_customers(**variables: str) -> None:
     earlier_counts = processes.log("customers").count("Orders:")
-    processes.start("customers", "customers", **variables)
+    processes.start("customers", f"waypost run -- {PYTHON} customers", **variables)
     processes.wait_for_output("customers", "Orders:", times=earlier_counts + 1)
 
 

@@ -31,6 +31,7 @@ _TEMPLATE = """\
 This page lists the servers, worker classes and clients that Waypost is tested with. For the hooks
 and the files that the commands refer to, see [Deploy a service](../how-to/deploy-services.md).
 In the commands, `shop` is the package of the test applications.
+[`waypost run`](../how-to/run.md) installs the same hooks and adapters without a change to the code.
 
 Each row runs two replicas in separate network namespaces, against a secured registry. Consumers
 on a third address send GET and POST requests by name, or tasks through Redis, during three rolling

@@ -1,7 +1,6 @@
 """Run the examples in the documentation, and check its links."""
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -85,7 +84,8 @@ def test_home_page_example_works(server: str, tmp_path: Path) -> None:
     page = (ROOT / "docs/index.md").read_text()
     for name, code in re.findall(r'(?s)```python title="(\S+)"\n(.*?)```', page):
         (tmp_path / name).write_text(code)
-    [command] = re.findall(rf"Run it with `({server} .*)`", page)
+    [command] = re.findall(rf"Run it with `(waypost run orders -- {server} .*)`", page)
+    [call] = re.findall(r"`(waypost run -- .*?)`", page)
 
     with (
         private_loopback(),
@@ -93,6 +93,6 @@ def test_home_page_example_works(server: str, tmp_path: Path) -> None:
         Process(command.split(), cwd=tmp_path, env=env) as provider,
     ):
         provider.expect(lambda: "Waypost registered" in provider.err, "it has registered")
-        called = run_process([sys.executable, "call.py"], cwd=tmp_path, env=env)
+        called = run_process(call.split(), cwd=tmp_path, env=env)
 
     assert called.out == "{'name': 'tea'}\n", called

@@ -24,6 +24,11 @@ def test_every_claim_is_in_the_readme_and_has_tests() -> None:
     assert set(re.findall(r"`make ([\w-]+)`", table)) <= set(targets)
 
 
+def test_examples_import_nothing_from_waypost() -> None:
+    for path in ROOT / "README.md", *ROOT.glob("examples/shop/*.py"):
+        assert not re.search(r"(?m)^ *(import|from) waypost", path.read_text()), path
+
+
 def test_production_commands_match_the_tested_guides() -> None:
     def commands(text: str) -> set[str]:
         lines = re.findall(r"^(?:\$ )?(waypost [^#\n]*)", text, re.MULTILINE)

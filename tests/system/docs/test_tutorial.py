@@ -93,7 +93,7 @@ class Shell(Process):
 @pytest.fixture
 def shop(tmp_path: Path) -> Iterator[Path]:
     """Run the shop as the first terminal does, and return the directory with its logs."""
-    pytest.importorskip("sqlalchemy", reason="Install examples/shop/requirements.txt.")
+    pytest.importorskip("grpc_tools", reason="Install examples/shop/requirements.txt.")
     copy = tmp_path / "examples/shop"
     shutil.copytree(ROOT / "examples/shop", copy, ignore=shutil.ignore_patterns(".run"))
     # Run the target's recipe with this interpreter, because make would install packages.
@@ -143,7 +143,7 @@ def test_added_service_is_called_through_a_canary(terminal: Shell) -> None:
     output = terminal.follow(steps)
 
     assert output["waypost resolve quotes"].count('"version":"1.0"') == 2
-    calls = output["WAYPOST=@shopper.waypost python call_quotes.py 10"]
+    calls = output["WAYPOST=@shopper.waypost waypost run -- python call_quotes.py 10"]
     assert calls.count("{'name': 'Green tea', 'cents': 900, 'pid': ") == 10
     terminal.run('until waypost top catalog | grep -q \'"consumer":"quotes"\'; do sleep 1; done')
 

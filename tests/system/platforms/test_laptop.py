@@ -14,6 +14,7 @@ import signal
 import socket
 import ssl
 import sys
+import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -89,16 +90,20 @@ def default_ports() -> Iterator[None]:
 def test_readme_example_works_unchanged(machine: Machine) -> None:
     readme = (ROOT / "README.md").read_text("utf-8")
     serve = re.findall(r"^waypost (serve .*)", readme, re.MULTILINE)[0]
-    (uvicorn,) = re.findall(r"run `(uvicorn .*?)`", readme)
+    run, call = re.findall(r"^waypost (run .*)", readme, re.MULTILINE)
     provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
     (machine.directory / "orders.py").write_text(provider)
+    (machine.directory / "call.py").write_text(consumer)
+    programs = [str(Path(sys.executable).parent), sysconfig.get_path("scripts")]
+    machine.env["PATH"] = os.pathsep.join([*programs, machine.env["PATH"]])
 
-    address = machine.waypost(*serve.split()).wait_for_event("ready")["http"]
-    server = machine.python("-m", *uvicorn.split())
-    url = f"http://{address}/api/v1/services/orders"
-    server.expect(lambda: get(url).is_success, "the server is registered")
+    machine.waypost(*serve.split()).wait_for_event("ready")
+    server = machine.waypost(*run.split())
+    server.expect(lambda: "It found uvicorn" in server.err, "the hook has registered the server")
 
-    assert machine.python("-W", "error", "-c", consumer).finish() == "{'name': 'tea'}\n"
+    assert len(machine.json("resolve", "orders")["instances"]) == 1
+    machine.env["PYTHONWARNINGS"] = "error"
+    assert machine.waypost(*call.split()).finish() == "{'name': 'tea'}\n"
 
 
 HOOKED = """
