@@ -11,7 +11,7 @@ messages, services = grpc.protos_and_services("payments.proto")
 
 
 class Payments(services.PaymentsServicer):
-    def Charge(self, request: Any, context: grpc.ServicerContext) -> Any:
+    def Charge(self, request: Any, context: grpc.ServicerContext) -> Any:  # noqa: N802
         if VERSION == "2.0" and random.random() < 0.3:
             context.abort(grpc.StatusCode.INTERNAL, "The card processor rejected the request.")
         # A real service would pass the order to its card processor as an idempotency key.

@@ -24,6 +24,12 @@ ENV = os.environ | {
     "WINEPATH": f"Z:{PYTHON};Z:{PYTHON}/Library/bin",
     "PYTHONPATH": f"Z:{ROOT}/src",
 }
+LAUNCHER = """
+import sysconfig
+from pip._vendor.distlib.scripts import ScriptMaker
+ScriptMaker(None, sysconfig.get_path("scripts")).make("uvicorn = uvicorn.main:main")
+"""
+"""Writes the README's uvicorn.exe as pip does, because uv writes scripts for Linux."""
 
 
 def run(*command: str | Path) -> None:
@@ -77,6 +83,8 @@ def main() -> int:
         run("wineboot")
         # The Windows CPython fails to start if a standard stream is a file of Linux.
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE}
+        launcher = [*command[:2], "-c", LAUNCHER]
+        subprocess.run(launcher, env=ENV, stderr=subprocess.STDOUT, check=True, **streams)
         with subprocess.Popen(command, cwd=ROOT, env=ENV, stderr=subprocess.STDOUT, **streams) as p:
             while chunk := p.stdout.read1():
                 os.write(sys.stdout.fileno(), chunk)
