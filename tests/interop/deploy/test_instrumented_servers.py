@@ -1,5 +1,6 @@
 """``waypost run`` and ``waypost.instrument`` give real servers their hooks."""
 
+import asyncio
 import os
 import signal
 import sys
@@ -82,7 +83,7 @@ async def served(line: str, directory: Path, setup: str = "") -> AsyncIterator[S
         command = line.replace("PORT", str(port)).split()
         with Process(command, own_group=True, env=env, cwd=directory) as process:
             try:
-                await wait_until(lambda: "Waypost registered" in process.err, "it has registered")
+                await asyncio.to_thread(process.wait_for_stderr, "Waypost registered")
                 yield Served(reports, process, port)
             finally:
                 print(process)
