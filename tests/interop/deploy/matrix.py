@@ -89,7 +89,7 @@ async def _check_refusal(row: Row, fleet: Fleet) -> None:
 async def _check_restarts(row: Row, fleet: Fleet) -> None:
     async with _history(fleet) as history:
         await fleet.start(*fleet.ports)
-        if row.clients == CALLERS:
+        if row.clients == CALLERS and row.worker != "no hook":
             await _check_rejection(fleet, fleet.ports[0])
         async with traffic(fleet, row.clients, CALLS_PER_S) as calls:
             for port in fleet.ports * ROLLING_RESTARTS:

@@ -39,6 +39,7 @@ class Row(NamedTuple):
 TASKS = ("celery",)
 _ADDRESS = "--host 0.0.0.0 --port 8000"
 _UVICORN = "uvicorn asgi:app --host 0.0.0.0 --port 8000"
+_PLAIN = f"uvicorn shop.asgi:app {_ADDRESS}"
 _GUNICORN = "gunicorn shop.wsgi:app --bind 0.0.0.0:8000"
 _GUNICORN_WSGI = "gunicorn wsgi:app --bind 0.0.0.0:8000 -c python:shop"  # This omits the hook.
 _UWSGI_ROUTER = COMMANDS["uWSGI"].replace("--http-socket", "--http")
@@ -148,11 +149,7 @@ ROWS = [
         f"{COMMANDS['Celery']} --pool eventlet",
         refusal="does not support eventlet",
     ),
-    # Applications without a hook
-    Row(
-        "Starlette",
-        "uvicorn",
-        "no hook",
-        f"waypost run orders --port 8000 -- {_UVICORN.replace('asgi', 'shop.asgi')}",
-    ),
+    # Applications that do not import Waypost. With --stop-signal, the command adds no hook.
+    Row("Starlette", "uvicorn", "automatic hook", f"waypost run orders -- {_PLAIN}"),
+    Row("Starlette", "uvicorn", "no hook", f"waypost run orders --stop-signal TERM -- {_PLAIN}"),
 ]
