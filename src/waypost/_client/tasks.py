@@ -6,7 +6,8 @@ any message. The work must be able to start again after an exception at any poin
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from types import SimpleNamespace
+from typing import Any, Final, TypeVar
 
 from waypost._client.application import report_fault
 from waypost._client.os_threads import Flag
@@ -45,3 +46,24 @@ def supervise_blocking(name: str, work: Callable[[], _T], stopping: Flag) -> _T:
                 raise
             report_fault(f"the {name} task")
         stopping.wait(RESTART_S)
+
+
+def _repair_cancellation() -> None:
+    """Make ``asyncio.CancelledError`` the class that futures raise, which it normally is.
+
+    If gevent is installed, ``ddtrace-run`` imports asyncio and unloads it. On Python 3.11, the C
+    futures keep the class from that import, so every timeout would end its task without a message.
+    """
+    loop: Any = SimpleNamespace(get_debug=bool)
+    future: asyncio.Future[None] = asyncio.Future(loop=loop)
+    future.cancel()
+    try:
+        future.result()
+    except BaseException as error:
+        if type(error).__name__ != "CancelledError":
+            raise
+        for module in asyncio, asyncio.exceptions:
+            vars(module)["CancelledError"] = type(error)
+
+
+_repair_cancellation()

@@ -1,6 +1,7 @@
 """A server has its hook and its tracer, whichever of them is set up first."""
 
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 import waypost
 from tests.interop.deploy.test_instrumented_servers import GUNICORN, INSTRUMENT, RUN, served
 from tests.support.downloads import from_pypi
+from tests.support.processes import run_process
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)  # The first test installs the packages.
@@ -25,8 +27,7 @@ ENV = {
 }
 SERVERS = {
     "fastapi": ("FastAPI()", "uvicorn plain_apps:app --port PORT"),
-    # If gevent is installed, ddtrace-run alone makes the control socket log a traceback.
-    "flask": ("Flask('app')", f"{GUNICORN}:app --threads 4 --no-control-socket"),
+    "flask": ("Flask('app')", f"{GUNICORN}:app --threads 4"),
 }
 TRACERS = {
     "opentelemetry-instrument": """
@@ -87,3 +88,13 @@ async def test_server_continues_a_trace_reports_and_drains(
             assert (await anext(watch)).record.health == "draining"
 
         assert server.process.err.count("It found") == 1
+
+
+def test_timeouts_work_after_ddtrace_unloads_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(packages := from_pypi(*PINS)), prepend=os.pathsep)
+    code = "import waypost._client.core, asyncio as a; a.run(a.wait_for(a.Event().wait(), 0.01))"
+    env = os.environ | ENV | {"DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE": "1"}
+
+    result = run_process([packages / "bin/ddtrace-run", sys.executable, "-c", code], env=env)
+
+    assert "TimeoutError" in result.err.splitlines()
