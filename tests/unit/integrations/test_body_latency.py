@@ -35,10 +35,12 @@ def test_response_time_includes_reads_but_not_pauses(monkeypatch: pytest.MonkeyP
 def test_cancellation_counts_only_if_the_body_had_stalled(
     silent_ns: int, outcome: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    times_ns = iter([10, 10, 10 + silent_ns, 10 + silent_ns])
-    monkeypatch.setattr(open_body, "monotonic_ns", lambda: next(times_ns))
+    now_ns = 10
+    monkeypatch.setattr(open_body, "monotonic_ns", lambda: now_ns)
 
     def interrupted() -> None:
+        nonlocal now_ns
+        now_ns += silent_ns
         raise KeyboardInterrupt
 
     route = waypost.Balancer("static:orders=127.0.0.1:1")._router.find("orders")

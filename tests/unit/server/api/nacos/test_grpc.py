@@ -102,7 +102,9 @@ async def test_closed_connection_removes_instances_in_one_push(nacos: NacosHarne
 
     provider.transport.abort()
 
-    assert ports(await consumer.pushed()) == []
+    while len(left := ports(await consumer.pushed())) == 29:  # The first push may be repeated.
+        pass
+    assert left == []
 
 
 async def test_instances_are_trusted_15_s_after_the_node_disconnects(nacos: NacosHarness):
