@@ -125,7 +125,7 @@ def _page(page: Page, described: set[type]) -> Iterator[str]:
                 if value in described:
                     continue
                 described.add(value)
-            if export not in waypost.__all__ and not ismodule(value):
+            if value is not getattr(waypost, export, None) and not ismodule(value):
                 yield _entry(f"waypost.{name}.{export}", heading_level="3")
 
 

@@ -38,7 +38,10 @@ def test_each_module_uses_the_logger_of_its_area() -> None:
     used = {
         (path.relative_to(PACKAGE).as_posix(), argument.strip('"'))
         for path in PACKAGE.rglob("*.py")
-        for argument in re.findall(r"= (?:logging\.)?getLogger\((.*)\)", path.read_text("utf-8"))
+        for argument in re.findall(
+            r"= (?:logging\.)?(?:get|Safe)Logger\((.*)\)", path.read_text("utf-8")
+        )
+        if argument != '"waypost"'  # The client only reads the level of the parent.
     }
 
     assert used == {(path, expected_logger(path)) for path, _ in used}

@@ -11,6 +11,7 @@ import os
 import re
 import signal
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Unpack
 
 from waypost._client.options import VERSION_VARIABLE
@@ -70,7 +71,7 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
         workers = GunicornWorkers(server)
         registration.why_unable = workers.why_unable
         if detected is not None:
-            workers.on_own_hook = lambda: start_thread(detected.stop, "waypost stop")
+            workers.on_own_hook = partial(start_thread, detected.stop, "waypost stop")
 
         def started() -> None:
             if detected is not None and detected.has_own_hook:

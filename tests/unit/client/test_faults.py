@@ -138,7 +138,7 @@ def test_blocking_work_restarts(monkeypatch: pytest.MonkeyPatch, one_fault: None
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("place", [(ServicePool, "finish"), (service, "bucket_of")])
+@pytest.mark.parametrize("place", [(ServicePool, "learn"), (service, "bucket_of")])
 async def test_call_succeeds_despite_a_fault_in_statistics(
     place: Any, monkeypatch: pytest.MonkeyPatch, one_fault: None
 ) -> None:

@@ -43,7 +43,7 @@ def install(module: Any, registry: Any) -> None:
 
 def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:
     """Return an adapter with a transport's settings, or None to send the request as usual."""
-    if (adapter := vars(transport).get(POOLS)) or hasattr(transport, "waypost_is_instance"):
+    if (adapter := transport.__dict__.get(POOLS)) or hasattr(transport, "waypost_is_instance"):
         return adapter
     from waypost.integrations._outbound.httpx_transports import transport_over
     from waypost.integrations._outbound.library_changes import warn_of_missing
@@ -65,14 +65,14 @@ def _adapter_of(transport: Any, kind: Any, module: Any, registry: Any) -> Any:
 
     is_async = isinstance(transport, module.AsyncHTTPTransport)
     adapter = transport_over(module, make, balancer_for(registry), is_async=is_async, **options)
-    return vars(transport).setdefault(POOLS, adapter)
+    return transport.__dict__.setdefault(POOLS, adapter)
 
 
 def _closing(plain: Any) -> Any:
     @wraps(plain)
     def close(self: Any, *arguments: Any, **options: Any) -> None:
         plain(self, *arguments, **options)
-        if adapter := vars(self).pop(POOLS, None):
+        if adapter := self.__dict__.pop(POOLS, None):
             adapter.close()
 
     return close
@@ -82,7 +82,7 @@ def _async_closing(plain: Any) -> Any:
     @wraps(plain)
     async def close(self: Any, *arguments: Any, **options: Any) -> None:
         await plain(self, *arguments, **options)
-        if adapter := vars(self).pop(POOLS, None):
+        if adapter := self.__dict__.pop(POOLS, None):
             await adapter.aclose()
 
     return close

@@ -37,9 +37,9 @@ def install(module: Any, registry: Any) -> None:
         from waypost.integrations._outbound.instance_pools import InstancePools
         from waypost.integrations._outbound.requests_call import InstanceAdapter, send_by_name
 
-        if (pools := vars(adapter).get(POOLS)) is None:
+        if (pools := adapter.__dict__.get(POOLS)) is None:
             make, like = with_method(InstanceAdapter, "send", plain_send), weakref.proxy(adapter)
-            pools = vars(adapter).setdefault(POOLS, InstancePools(lambda _, to: make(to, like)))
+            pools = adapter.__dict__.setdefault(POOLS, InstancePools(lambda _, to: make(to, like)))
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         return send_by_name(adapter, router_of(balancer_for(registry)), pools, request, options)
 
@@ -47,7 +47,7 @@ def install(module: Any, registry: Any) -> None:
     def send(self: Any, request: Any, *arguments: Any, **options: Any) -> Any:
         if (
             ".waypost" in str(request.url).lower()  # This is faster than parsing every URL.
-            and is_service(urlsplit(request.url).hostname)
+            and is_service(urlsplit(str(request.url)).hostname)
             and not hasattr(self, "waypost_is_instance")
         ):
             return by_name(self, request, *arguments, **options)
@@ -56,7 +56,7 @@ def install(module: Any, registry: Any) -> None:
     @wraps(plain_close)
     def close(self: Any) -> None:
         plain_close(self)
-        if pools := vars(self).pop(POOLS, None):
+        if pools := self.__dict__.pop(POOLS, None):
             for pool in pools.take_all():
                 pool.close()
 

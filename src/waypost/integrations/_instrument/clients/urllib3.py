@@ -25,7 +25,7 @@ def install(module: Any, registry: Any) -> None:
     @wraps(plain_close)
     def close(self: Any) -> None:
         plain_close(self)
-        if pools := vars(self).pop(POOLS, None):
+        if pools := self.__dict__.pop(POOLS, None):
             for pool in pools.take_all():
                 pool.disconnect()
 

@@ -64,9 +64,11 @@ def open_by_name(
 
 
 def _named(pool: Any, balancer: Balancer, urlopen: Any) -> NamedPool:
-    if (pools := vars(pool).get(POOLS)) is None:
+    if (pools := pool.__dict__.get(POOLS)) is None:
         like = weakref.proxy(pool)
-        pools = vars(pool).setdefault(POOLS, InstancePools(lambda _, to: _Copy(like, to, urlopen)))
+        pools = pool.__dict__.setdefault(
+            POOLS, InstancePools(lambda _, to: _Copy(like, to, urlopen))
+        )
     for unused in pools.take_unused():
         unused.disconnect()
     router = router_of(balancer)
@@ -120,9 +122,9 @@ class _Copy:
             options["server_hostname"] = options.get("server_hostname") or to.name
         # The constructor of a subclass may take other arguments.
         pool: Any = object.__new__(_redirected(like.__class__, like.ConnectionCls, urlopen))
-        vars(pool).update(vars(like), address=(to.host, to.port))
+        pool.__dict__.update(vars(like), address=(to.host, to.port))
         for name in (POOLS, "ConnectionCls", "urlopen"):
-            vars(pool).pop(name, None)
+            pool.__dict__.pop(name, None)
         urllib3.HTTPConnectionPool.__init__(
             pool, like.host, like.port, like.timeout, size, block, **options
         )

@@ -65,7 +65,7 @@ class _Hook:
 
 
 def _hook_of(server: Any) -> _Hook:
-    hook: _Hook = vars(server).setdefault("_waypost_hook", _Hook())
+    hook: _Hook = server.__dict__.setdefault("_waypost_hook", _Hook())
     return hook
 
 

@@ -9,7 +9,7 @@ def install(module: Any, name: str) -> None:
     async def startup(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
         config, ports = server.config, [server.config.port]
         # A program may serve one configuration several times.
-        config.loaded_app = vars(config).setdefault("_waypost_app", config.loaded_app)
+        config.loaded_app = config.__dict__.setdefault("_waypost_app", config.loaded_app)
         hook_app("uvicorn", name, "asgi", config, "loaded_app", lambda: ports)
         await wrapped(*args, **kwargs)
         listeners = getattr(server, "servers", ())

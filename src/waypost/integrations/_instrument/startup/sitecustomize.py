@@ -3,6 +3,8 @@
 Any interpreter may run this file, so its syntax is also valid in Python 2.7.
 """
 
+# pyright: reportTypeCommentUsage=false
+
 import os
 import sys
 
