@@ -102,7 +102,7 @@ async def test_closed_connection_removes_instances_in_one_push(nacos: NacosHarne
 
     provider.transport.abort()
 
-    while len(left := ports(await consumer.pushed())) == 29:  # The first push may be repeated.
+    while len(left := ports(await consumer.pushed())) == 29:  # They are briefly suspect.
         pass
     assert left == []
 
