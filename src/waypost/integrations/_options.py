@@ -20,7 +20,7 @@ class ServeOptions(TypedDict, total=False):
         drain: The maximum time to wait for consumers to confirm the drain at shutdown, in seconds.
             Defaults to 5.
         linger: How long to keep serving after the drain, in seconds. Defaults to 0.5. The last
-            usable instance of a service skips both waits.
+            usable instance of a service skips the wait for consumers and this default.
         host: The address that consumers connect to. Defaults to ``$WAYPOST_INSTANCE_HOST``, then to
             the address that the server is bound to, and then to an address of this machine that
             the registry can reach.

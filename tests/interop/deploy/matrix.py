@@ -32,7 +32,7 @@ CALLS_PER_S = 40
 ROW_TIMEOUT_S = 500
 """A row needs less than a minute on an idle machine."""
 CLEAN_EXITS = (0, -signal.SIGTERM, 128 + signal.SIGTERM)
-"""Some servers raise SIGTERM again after a graceful shutdown, and a wrapper reports that as 143."""
+"""Some servers raise SIGTERM again after a graceful shutdown, and a shell reports that as 143."""
 _ANNOUNCEMENT = re.compile("(Waypost registered|Registered) orders/")
 _COMMAND_WARNING = re.compile("waypost: (?!Waiting up to)")
 """Matches the messages of ``waypost run``, except for its progress during a shutdown."""

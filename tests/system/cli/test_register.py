@@ -280,7 +280,7 @@ def test_killed_program_is_deregistered(
         os.kill(program.pid, signal.SIGKILL)
         result = provider.wait()
 
-    assert result.code == 128 + signal.SIGKILL
+    assert result.code == -signal.SIGKILL
     assert ids(registry, "killed") == []
 
 
@@ -307,7 +307,7 @@ def test_second_signal_kills_a_stubborn_program(cli: Cli, server: str, program: 
         provider.send_signal(signal.SIGTERM)
         result = provider.wait()
 
-    assert result.code == 128 + signal.SIGKILL
+    assert result.code == -signal.SIGKILL
     assert not is_alive(program.pid)
 
 

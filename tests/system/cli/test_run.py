@@ -1,5 +1,6 @@
 """Tests for how ``waypost run`` starts a program, and for who registers it."""
 
+import os
 import shlex
 import signal
 import sys
@@ -97,10 +98,46 @@ def test_program_that_no_hook_registers_gets_a_warning(cli: Cli, server: str) ->
     with (  # The programs run together, because each warning takes 10 s.
         start(sys.executable, "-c", false_match) as replaced,
         start(sys.executable, "-c", MIXED) as other_port,
-        start("env", sys.executable, "-c", MIXED) as claimed,
     ):
-        for process in replaced, other_port, claimed:
+        for process in replaced, other_port:
             process.wait_for_stderr("no hook has found its server")
+
+
+@pytest.mark.parametrize("program", [HOOKED, UNHOOKED], ids=["hook", "wrapper"])
+def test_helper_server_does_not_take_the_name(
+    cli: Cli, server: str, registry: BlockingRegistry, program: str
+) -> None:
+    port, helper = free_port(), [sys.executable, "-c", HOOKED, str(free_port())]
+    setup = (
+        "import os, signal, subprocess\n"
+        "signal.signal(signal.SIGUSR1, lambda *_: subprocess.Popen(eval(os.environ['HELPER'])))\n"
+    )
+    name, command = f"helped{port}", (sys.executable, "-c", setup + program, str(port))
+    env = {"HELPER": repr(helper)}
+    with cli.start("run", name, "--", *command, server=server, env=env) as process:
+        process.wait_for_stderr(f"egistered {name}/")
+        process.send_signal(signal.SIGUSR1)
+        process.wait_for_stderr(f"registered for port {port} of another process")
+        try:
+            if program == UNHOOKED:
+                process.wait_for_stderr(f"also listens on {helper[-1]}.")
+
+            assert [
+                each.instance.port for each in registry.resolve(name, health="any").records
+            ] == [port]
+        finally:
+            os.kill(
+                [int(each) for each in process.out.splitlines() if each.isdigit()][-1],
+                signal.SIGKILL,
+            )
+
+
+def test_wrapper_passes_on_descriptors_and_listen_pid(cli: Cli, server: str) -> None:
+    program = "sh", "-c", "[ $LISTEN_PID = $$ ] && echo passed >&3"
+    line = shlex.join([sys.executable, "-m", "waypost", "run", "activated", "--", *program])
+    command = "sh", "-c", f"export LISTEN_PID=$$; exec {line} 3>&1"
+
+    assert cli.spawn("run", "--", *command, server=server).out == "passed\n"
 
 
 def test_ambiguous_port_is_not_guessed(cli: Cli, server: str) -> None:

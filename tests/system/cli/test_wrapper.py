@@ -171,7 +171,7 @@ def test_fatal_signal_deregisters_and_sets_the_exit_code(
         wait_for_program(provider, program, "ends")
         provider.send_signal(number)
 
-        assert provider.wait().code == 128 + number
+        assert provider.wait().code == -number
     assert ids(registry, "ends") == []
     last = json.loads(cli.run("history", "ends", "--limit", "1", server=server).out)
     killed = f"crashed: the program was killed by signal {number} (SIGUSR1)"
@@ -213,7 +213,7 @@ def test_killing_the_supervisor_ends_wrapper_and_program(
         assert parent != provider.pid
         os.kill(parent, signal.SIGKILL)
 
-        assert provider.wait().code == 128 + signal.SIGKILL
+        assert provider.wait().code == -signal.SIGKILL
     assert not is_alive(pid)
     assert ids(registry, "between") == []
 
@@ -335,7 +335,7 @@ def test_stop_signal_option_is_sent_after_the_drain(
                 result = provider.wait()
 
         assert "Drained, confirmed by 1 of 1 watcher" in result.err
-        assert result.code == 128 + signal.SIGQUIT
+        assert result.code == -signal.SIGQUIT
 
 
 def test_orphaned_processes_are_reaped(cli: Cli, server: str, program: Program) -> None:

@@ -317,7 +317,7 @@ def wrap_program(m: GuideMachines) -> None:
             lambda: m.hosts["d"] in m.call("a", "resolve", "orders").out,
             "the program is registered",
         )
-        assert wrapper.stop().code == 128 + signal.SIGTERM
+        assert wrapper.stop().code == -signal.SIGTERM
     poll_until(
         lambda: m.hosts["d"] not in m.call("a", "resolve", "orders").out,
         "the program is deregistered",

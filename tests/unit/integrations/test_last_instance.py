@@ -13,6 +13,7 @@ from waypost.integrations._inbound import server_registration
 LINGER_S = 0.123
 
 
+@pytest.mark.parametrize("options", [{}, {"linger": LINGER_S}])
 @pytest.mark.parametrize(
     ("other", "waits"),
     [
@@ -24,14 +25,15 @@ LINGER_S = 0.123
     ],
 )
 async def test_hook_waits_only_beside_a_usable_instance(
-    monkeypatch: pytest.MonkeyPatch, other: dict[str, Any] | None, waits: bool
+    monkeypatch: pytest.MonkeyPatch, other: dict[str, Any] | None, waits: bool, options: Any
 ) -> None:
     async def confirm(service: str, _: float) -> tuple[int, int]:
         confirmed.append(service)
         return 1, 0
 
+    monkeypatch.setattr(server_registration, "LINGER_S", LINGER_S)
     confirmed, sleeps = list[str](), list[float]()
-    async with running_server() as node, server(node.native_address, linger=LINGER_S) as hook:
+    async with running_server() as node, server(node.native_address, **options) as hook:
         node.node.observers.watches.relays.append(confirm)
         if other is not None:
             await node.register("orders", "other", host="127.0.0.2", **other)
@@ -40,4 +42,4 @@ async def test_hook_waits_only_beside_a_usable_instance(
 
         await asyncio.to_thread(hook.stop, drain=True)
 
-    assert (bool(confirmed), LINGER_S in sleeps) == (waits, waits)
+    assert (bool(confirmed), LINGER_S in sleeps) == (waits, waits or bool(options))

@@ -16,6 +16,8 @@ _LOOK_S: Final = 0.3
 """The time between two looks, which must agree, because a program opens its ports one by one."""
 _SLOW_LOOK_S: Final = 2.0
 """The interval after a warning. A look reads all processes, and the search may never end."""
+_WATCH_LOOKS: Final = 30
+"""The slow looks for further ports take a minute, in which most programs finish starting."""
 
 
 async def find_address(warn_after_s: float) -> tuple[str | None, int]:
@@ -41,6 +43,23 @@ async def find_address(warn_after_s: float) -> tuple[str | None, int]:
             warned = problem
         previous = ports
         await asyncio.sleep(_SLOW_LOOK_S if problem else _LOOK_S)
+
+
+async def open_ports() -> set[int]:
+    return {port for _, port in await asyncio.to_thread(_listeners)}
+
+
+async def warn_of_other_ports(selected: int) -> None:
+    """Warn if the program soon has another port, because the first may only serve metrics."""
+    for _ in range(_WATCH_LOOKS):
+        await asyncio.sleep(_SLOW_LOOK_S)
+        if selected in (ports := await open_ports()) and len(ports) > 1:
+            others = ", ".join(map(str, sorted(ports - {selected})))
+            warn(
+                f"The program is registered with port {selected}, but also listens on {others}. "
+                "Choose one with --port."
+            )
+            return
 
 
 def _listeners() -> set[tuple[str, int]]:

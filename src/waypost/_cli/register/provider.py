@@ -2,7 +2,7 @@
 
 With a program, the command acts as a wrapper. It starts the program and registers the
 instance once the port accepts connections. On SIGTERM or SIGINT, it drains the instance, waits
-for the requests in flight, forwards the signal, and exits with the program's exit code. A second
+for the requests in flight, forwards the signal, and ends in the same way as the program. A second
 signal skips the wait. All other signals are forwarded immediately, because programs give them their
 own meanings. For example, many servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
 
@@ -30,7 +30,7 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events
 from waypost._cli.register import child
-from waypost._cli.register.listeners import find_address
+from waypost._cli.register.listeners import find_address, open_ports, warn_of_other_ports
 from waypost._cli.register.load import PAUSE_S, SHORT_PAUSE_S, ProgramLoad
 from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
@@ -44,7 +44,7 @@ from waypost.integrations._instrument.launch import (
     NO_HOOK,
     WAIT_FOR_PORT_S,
 )
-from waypost.integrations._launcher import CLAIMS_VARIABLE, claim_message
+from waypost.integrations._launcher import CLAIMS_VARIABLE, DATAGRAM_BYTES, parse_claim
 from waypost.integrations._options import service_of
 
 RETRY_S: Final = 1.0
@@ -79,6 +79,8 @@ class Provider:
         """Store the settings. ``details`` has the keyword arguments for ``Registry.register``."""
         self._name, self._namespace = name, namespace
         self._details = details
+        self._chosen_port: int | None = details["port"]
+        self._port_watch: asyncio.Task[None] | None = None
         self._load_from = load_from
         self._load: ProgramLoad | None = None
         """The load of the instance, while this process is responsible for its drain."""
@@ -97,6 +99,13 @@ class Provider:
         self._linger_s = 0.0
         self._stop_signal = 0
         """The signal used to stop the program, or 0 to forward the signal that was received."""
+
+    @property
+    def fatal_signal(self) -> int:
+        """The signal that has killed the program, or 0."""
+        if self._program is None or not self._program.ended.done():
+            return 0
+        return 0 if self._program.ended.cancelled() else max(0, -self._program.ended.result())
 
     def validate(self) -> None:
         """Raise ``Invalid`` for wrong settings, without connecting to the registry."""
@@ -217,30 +226,51 @@ class Provider:
                 warn(f"The program is still running but is no longer registered. {error}")
                 self._registration = None
 
-        async def receive(*expected: bytes) -> bytes:
-            loop = asyncio.get_running_loop()
-            # Windows raises an error unless the buffer can hold any datagram.
-            while (message := await loop.sock_recv(claims, 65536)) not in expected:
-                pass
-            return message
+        async def expect_hook() -> None:
+            await asyncio.sleep(WAIT_FOR_PORT_S)
+            warn(NO_HOOK)
 
-        first = claim_message(self._secret, service_of(self._name), is_final=False)
-        final = claim_message(self._secret, service_of(self._name), is_final=True)
+        loop, selected, state = asyncio.get_running_loop(), "", "wrapper"
         async with asyncio.TaskGroup() as tasks:
-            living = tasks.create_task(live())
-            received = await receive(first, final)
-            await self._finish_attempt()
-            living.cancel()
+            task = tasks.create_task(live())
+            while True:
+                try:
+                    message, sender = await loop.sock_recvfrom(claims, DATAGRAM_BYTES)
+                except ConnectionError:  # Windows reports here that a reply was not delivered.
+                    continue
+                step, address = parse_claim(message, self._secret, service_of(self._name))
+                if step == "ask":
+                    if self._chosen_port:
+                        is_open = self._chosen_port in await open_ports()
+                    else:
+                        is_open = self._has_served and state == "wrapper"
+                    selected = "{} {}".format(*self._address) if is_open else selected or address
+                    with contextlib.suppress(OSError):
+                        claims.sendto(selected.encode(), sender)
+                elif step == "start" and state == "wrapper" and not self._has_served:
+                    await self._hand_over(task)
+                    state, task = "starting", tasks.create_task(expect_hook())
+                elif step == "withdraw" and state == "starting":
+                    task.cancel()
+                    state, task = "wrapper", tasks.create_task(live())
+                elif step == "final":
+                    if address != selected or state != "hook":
+                        self._watch_ports(int(address.rpartition(" ")[2]))
+                    await self._hand_over(task)
+                    state, selected = "hook", address
+
+    async def _hand_over(self, task: "asyncio.Task[None]") -> None:
+        await self._finish_attempt()
+        await _cancelled(task)
         registration, self._registration, self._load = self._registration, None, None
         if registration is not None:  # The program opened a port before its hook started.
             await registration.leave()
-        if received != final:
-            try:
-                async with asyncio.timeout(WAIT_FOR_PORT_S):
-                    await receive(final)
-            except TimeoutError:
-                warn(NO_HOOK)
-        return exits.OK
+
+    def _watch_ports(self, selected: int) -> None:
+        if self._port_watch is not None:
+            self._port_watch.cancel()
+        if self._chosen_port is None:
+            self._port_watch = asyncio.create_task(warn_of_other_ports(selected))
 
     async def _live(self, registry: waypost.Registry) -> int:
         """Register the instance and wait until the registration ends."""
@@ -257,6 +287,7 @@ class Provider:
         registration = self._registration = await self._register(registry)
         log_events()
         instance = registration.instance
+        self._watch_ports(instance.port)
         is_permanent = self._details["ttl"] == 0
         self._report(
             "registered",

@@ -20,6 +20,7 @@ from waypost._cli.register import child
 from waypost._cli.register.command import instance_details, instance_options
 from waypost._cli.register.detect import parse_python
 from waypost._cli.register.provider import Provider
+from waypost._cli.register.supervisor import die_of
 from waypost._cli.terminal import warn
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
@@ -102,8 +103,8 @@ def run(
     program, and with --load-from or --stop-signal, this command registers the instance itself.
 
     \b
-    Exit codes: that of the program, 128 + N if it was killed by signal N,
-    or 126 or 127 if it cannot be run.
+    Exit codes: that of the program, or 126 or 127 if it cannot be run.
+    If signal N kills the program, it also ends this command (128 + N as PID 1).
     """
     if stop_signal not in (None, "TERM") and sys.platform == "win32":
         raise click.UsageError(
@@ -132,7 +133,10 @@ def run(
             return _replace(command, env | {MAIN_VARIABLE: f"{os.getpid()} {service_of(name)}"})
     provider.wrap(command, env | {ADDRESS_VARIABLE: server}, stop_signal, linger)
     client_calls.log_warnings()
-    return client_calls.run(provider.run(server), f"register {name!r}", server)
+    code = client_calls.run(provider.run(server), f"register {name!r}", server)
+    if sys.platform != "win32" and provider.fatal_signal:
+        die_of(provider.fatal_signal)  # Shells and systemd treat an exit code differently.
+    return code
 
 
 def _environment(server: str, namespace: str | None, details: Mapping[str, Any]) -> dict[str, str]:

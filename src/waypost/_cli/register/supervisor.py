@@ -36,6 +36,7 @@ The period is short, because the program is no longer registered and its replace
 same port.
 """
 _SET_DEATH_SIGNAL: Final = 1
+_SET_DUMPABLE: Final = 4
 _SET_NAME: Final = 15
 _SET_SUBREAPER: Final = 36
 
@@ -61,6 +62,18 @@ def fork_supervisor(command: Sequence[str], env: Mapping[str, str]) -> socket.so
 def adopt_orphans() -> None:
     """Make this process the parent of its orphaned descendants, if the system supports that."""
     _prctl(_SET_SUBREAPER, 1)
+
+
+def die_of(number: int) -> None:
+    """End this process with a signal. As PID 1, return, because the kernel ignores the signal."""
+    import resource
+
+    # A core dump could overwrite the program's. The limit does not apply to dumps into a pipe.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    _prctl(_SET_DUMPABLE, 0)
+    with contextlib.suppress(OSError):  # SIGKILL has no handler.
+        signal.signal(number, signal.SIG_DFL)
+    os.kill(os.getpid(), number)
 
 
 def kill_children() -> None:
@@ -97,6 +110,7 @@ class _Supervisor:
         self._command = command
         self._env = env
         self._mask = mask
+        self._is_socket_activated = os.environ.get("LISTEN_PID") == str(os.getppid())
         self._program: subprocess.Popen[bytes] | None = None
         self._is_running = False
         self._kill_at: float | None = None
@@ -161,10 +175,11 @@ class _Supervisor:
     def _start(self) -> None:
         with contextlib.suppress(OSError):
             self._terminal = os.open("/dev/tty", os.O_RDONLY)
+        os.environ.update(self._env)
         try:
             self._program = subprocess.Popen(
                 self._command,
-                env={**os.environ, **self._env},
+                close_fds=False,  # The wrapper's own descriptors are not inheritable.
                 process_group=0,
                 preexec_fn=self._prepare,  # noqa: PLW1509  (this process has one thread)
             )
@@ -179,6 +194,8 @@ class _Supervisor:
         """Set up the program's process between fork and exec."""
         _prctl(_SET_DEATH_SIGNAL, signal.SIGTERM)  # Stop the program if the supervisor is killed.
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
+        if self._is_socket_activated:
+            os.environ["LISTEN_PID"] = str(os.getpid())
 
     def _send(self, number: int) -> None:
         """Send a signal to the program's main process.

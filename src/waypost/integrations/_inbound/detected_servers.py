@@ -3,15 +3,19 @@
 A hook in the program takes precedence for its service. Otherwise, each detected server gets a hook,
 because its port may not be known yet, and all except one end their registration before it is sent.
 The server that listens on ``port`` remains, or else the one that started first.
+Under ``waypost run``, the same applies across the processes of the program.
 """
 
 from collections.abc import Callable, Collection
 from contextvars import ContextVar
+from time import monotonic
 from typing import Final, Protocol
 
 from waypost._client.application import SafeLogger
 from waypost._client.own_host import may_be_local
+from waypost.integrations import _launcher
 from waypost.integrations._inbound.own_address import Listening, accepts_connections, is_listening
+from waypost.integrations._inbound.stop_signal import can_hold
 from waypost.integrations._options import service_of
 
 log = SafeLogger("waypost.integrations")
@@ -37,6 +41,7 @@ class DetectedServer:
         self.library, self._ports = library, ports
         self.key = hook_key(name, has_port=library != "Celery")
         self._is_selected = False
+        self.drains = can_hold()
 
     @property
     def has_own_hook(self) -> bool:
@@ -75,23 +80,49 @@ class DetectedServer:
                         f"{port}. Start the proxy, or correct the port."
                     )
                 if is_listening(port):
-                    self.stop()
-                    return ""
+                    return self._withdraw()
+            if found.port != port and (why := self._defer_to_other_process(found, port)):
+                return why
             self._is_selected = True
             eligible = (each for each in running_servers() if port is None or each._is_selected)
             if (first := next(eligible, self)) is not self:
-                log.warning(
-                    "%s is registered for %s, which started first, and not for %s on port %d. "
-                    "Select a server with --port or port=.",
-                    registration.name,
-                    first.library,
-                    self.library,
-                    found.port,
-                )
+                self._warn(f"{first.library}, which started first,", found)
                 self.stop()
             return found
 
         return find_selected
+
+    def _defer_to_other_process(self, found: Listening, port: int | None) -> str:
+        """Return why this server must wait or has withdrawn, or "" if it may register."""
+        waits = monotonic() < _launcher.helper_until_s
+        reply = _launcher.claim(self.key[0], "ask", "" if waits else f"{found.host} {found.port}")
+        if not reply:
+            return "The program's main server is still starting." if waits else ""
+        host, _, digits = reply.partition(" ")
+        selected = int(digits)
+        if selected == port:  # The port does not belong to a proxy.
+            return self._withdraw()
+        if port or selected == found.port or is_listening(selected):
+            return ""
+        if not accepts_connections((host or "localhost", selected)):  # That server has stopped.
+            return ""
+        self._warn(f"port {selected} of another process,", found)
+        return self._withdraw()
+
+    def _withdraw(self) -> str:
+        _launcher.claim(self.key[0], "withdraw")
+        self.stop()
+        return "Another server of the program is selected."
+
+    def _warn(self, selected: str, found: Listening) -> None:
+        log.warning(
+            "%s is registered for %s and not for %s on port %d. "
+            "Select a server with --port or port=.",
+            self.key[0],
+            selected,
+            self.library,
+            found.port,
+        )
 
 
 being_hooked: Final = ContextVar[DetectedServer | None]("being_hooked", default=None)

@@ -149,6 +149,7 @@ class ServerRegistration:
         self._hooked = HookedService(self._service, self.host, options.get("port"))
         self._meter, self._address, self._protocol = meter, registry, protocol
         self._drain_s, self._linger_s = drain, linger
+        self._always_lingers = "linger" in options
         self._has_ended: Flag | None = None
         self._pid = 0
         self._stopping = Flag()
@@ -215,7 +216,7 @@ class ServerRegistration:
             return
         # The port may select a server without a hook, which the wrapper must register.
         if not (self.detected and self.detected.has_other_port(self.details.get("port"))):
-            claim(self._key[0], is_final=False)
+            claim(self._key[0], "start")
         if self.detected is not None:
             find = self.detected.if_selected(self, find, self.details.get("port"))
         else:
@@ -233,7 +234,7 @@ class ServerRegistration:
 
         def serve(found: Listening) -> bool:
             """Keep the server registered. Return True if the process may start another one."""
-            claim(self._key[0], is_final=True)
+            claim(self._key[0], "final", f"{found.host} {found.port}")
             self._hooked.note_start()
             self._hooked.socket = found
             if not options.registers:
@@ -479,7 +480,9 @@ class ServerRegistration:
         address = join_host_port(instance.host, instance.port)
         line = f"Waypost registered {instance.service}/{instance.id} at {address}."
         if self.detected is not None:
-            features = "draining, reports, lanes" if self._meter else "lanes"
+            features = "reports, lanes" if self._meter else "lanes"
+            if self._meter and self.detected.drains:
+                features = f"draining, {features}"
             line += (
                 f" It found {self.detected.library}, and switched on {features} and calls by name."
             )
@@ -574,7 +577,7 @@ class ServerRegistration:
             workers.note(None)
             ends_s = monotonic() + self._drain_s + self._linger_s
             is_last_instance = client_loop_of(registry).wait(self._drain(registry))
-            if not is_last_instance:
+            if self._always_lingers or not is_last_instance:
                 sleep(self._linger_s)  # Wait for requests that are already in transit.
             _comes_true(lambda: not has_unaccepted_connections(), ends_s - monotonic())
         return False

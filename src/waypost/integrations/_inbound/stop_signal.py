@@ -194,6 +194,13 @@ def is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
+def can_hold() -> bool:
+    """Return True if this thread can intercept the stop signal, or the main thread has done so."""
+    handler = signal.getsignal(signal.SIGTERM)
+    is_held = getattr(handler, "__module__", "") == __name__
+    return is_held or is_main_thread() or sys.platform == "win32"
+
+
 def is_hypercorn() -> bool:
     """Return True under hypercorn, which cancels requests 3 seconds after it begins to stop."""
     return "hypercorn.asyncio.run" in sys.modules or "hypercorn.trio.run" in sys.modules

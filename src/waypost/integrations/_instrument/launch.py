@@ -6,15 +6,18 @@ its server. Unlike a pipe or a file, a datagram works through any launcher and n
 
 The wrapper receives the claims, and leaves the registration and the drain to the hook. Without a
 wrapper, the program's main process receives them. Both warn if the final claim does not arrive.
+Before that claim, a detected server asks which address is selected, and withdraws if it is another.
 """
 
 import os
 import sys
+from time import monotonic
 from types import ModuleType
 
+from waypost.integrations import _launcher
 from waypost.integrations._instrument import install_patches
 from waypost.integrations._instrument.patches import install_on_import
-from waypost.integrations._launcher import CLAIMS_VARIABLE, claim_message
+from waypost.integrations._launcher import CLAIMS_VARIABLE, DATAGRAM_BYTES, parse_claim
 
 ARGUMENTS_VARIABLE = "_WAYPOST_RUN"
 """The name and the options as a JSON list, or "" if no server is to be hooked."""
@@ -26,6 +29,8 @@ NO_HOOK = (
     "The program is not registered yet, because no hook has found its server. Unless it is still "
     "starting, add '--stop-signal TERM', with which 'waypost run' registers it without a hook."
 )
+_MAIN_ARGV_VARIABLE = "_WAYPOST_MAIN_ARGV"
+"""The arguments of the main process. A reloader or a re-executed server has the same ones."""
 _OPENTELEMETRY = "opentelemetry.instrumentation.auto_instrumentation"
 
 
@@ -56,11 +61,18 @@ def instrument_program() -> None:
     install_patches(name, options)
     pid, _, service = os.environ.get(MAIN_VARIABLE, "").partition(" ")
     if pid == str(os.getpid()):
-        _expect_final_claim(service)
+        os.environ[_MAIN_ARGV_VARIABLE] = ascii(sys.argv[1:])
+        _receive_claims(service)
+    elif (
+        pid
+        and os.environ.get(_MAIN_ARGV_VARIABLE) != ascii(sys.argv[1:])
+        and "from multiprocessing." not in str(sys.orig_argv)
+    ):
+        _launcher.helper_until_s = monotonic() + WAIT_FOR_PORT_S
 
 
-def _expect_final_claim(service: str) -> None:
-    """Warn unless a hook finds its server in time. The thread uses nothing that gevent patches."""
+def _receive_claims(service: str) -> None:
+    """Reply to claims, and warn if none is final. The thread uses nothing that gevent patches."""
     import _socket
     import _thread
     from contextlib import closing, suppress
@@ -69,15 +81,24 @@ def _expect_final_claim(service: str) -> None:
     receiver.bind(("127.0.0.1", 0))
     receiver.settimeout(WAIT_FOR_PORT_S)
     os.environ[CLAIMS_VARIABLE] = f"{receiver.getsockname()[1]} {secret}"
-    final = claim_message(secret, service, is_final=True)
 
     def wait() -> None:
+        selected = ""
         with suppress(OSError), closing(receiver):
-            try:
-                while receiver.recv(len(final)) != final:
-                    pass
-            except TimeoutError:
-                os.write(2, f"waypost: {NO_HOOK}\n".encode())
+            while True:
+                try:
+                    message, sender = receiver.recvfrom(DATAGRAM_BYTES)
+                except TimeoutError:
+                    os.write(2, f"waypost: {NO_HOOK}\n".encode())
+                    receiver.settimeout(None)
+                    continue
+                step, address = parse_claim(message, secret, service)
+                if step == "ask":
+                    selected = selected or address
+                    receiver.sendto(selected.encode(), sender)
+                elif step == "final":
+                    selected = address
+                    receiver.settimeout(None)
 
     start = _thread.start_new_thread
     if monkey := sys.modules.get("gevent.monkey"):  # The program's sitecustomize has already run.
