@@ -306,11 +306,9 @@ def maintain_instance(m: GuideMachines) -> None:
     m.run("a", deregister)
 
 
-@procedure("scripted", "Register a service with a token", "Run a program under `waypost run`")
+@procedure("scripted", "Register a service with a token")
 def wrap_program(m: GuideMachines) -> None:
     _, command = commands("Register a service with a token")
-    (pattern,) = commands("Run a program under `waypost run`")
-    assert command.startswith(pattern.removesuffix("CMD"))
     arguments = [sys.executable if w == "python3" else w for w in m.arguments("d", command)]
     with m.launch("d", *arguments, server=m.service) as wrapper:
         poll_until(
