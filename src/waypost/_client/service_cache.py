@@ -207,7 +207,8 @@ def directory_default() -> Path | None:
 def _temporary_directory() -> Path | None:
     """Return the directory for a user without a home. Another user may have taken its name."""
     base = Path(os.environ.get("TMPDIR") or "/tmp")
-    return None if sys.platform == "win32" else base / f"waypost-{os.geteuid()}"
+    user = getattr(os, "geteuid", None)
+    return base / f"waypost-{user()}" if user else None
 
 
 def _claim(directory: Path) -> bool:

@@ -8,11 +8,10 @@ only one, so no two threads can take locks in different orders. Hold it only for
 """
 
 import os
-import sys
 from _thread import RLock
 from typing import Any, Final, cast
 
 counter_lock: Final = RLock()  # Gevent does not patch this class.
 
-if sys.platform != "win32":  # Another thread may hold the lock during a fork.
+if hasattr(os, "register_at_fork"):  # Another thread may hold the lock during a fork.
     os.register_at_fork(after_in_child=cast("Any", counter_lock)._at_fork_reinit)
