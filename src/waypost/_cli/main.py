@@ -26,7 +26,7 @@ from waypost.errors import WaypostError, did_you_mean, redacted
 GROUPS: Final = {
     "Get started": {
         "serve": "waypost._cli.serve.command:serve",
-        "run": "waypost._cli.register.run:run",
+        "run": "waypost._cli.run.command:run",
         "demo": "waypost._cli.demo:demo",
         "ui": "waypost._cli.ui:ui",
         "doctor": "waypost._cli.doctor:doctor",
@@ -40,7 +40,7 @@ GROUPS: Final = {
         "top": "waypost._cli.top:top",
     },
     "Register and steer services": {
-        "register": "waypost._cli.register.command:register",
+        "register": "waypost._cli.run.register:register",
         "deregister": "waypost._cli.instance_state:deregister",
         "dismiss": "waypost._cli.describe:dismiss",
         "drain": "waypost._cli.instance_state:drain",

@@ -14,8 +14,8 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.waiting import poll_until
-from waypost._cli.register.connections import Connection, count_busy
-from waypost._cli.register.load import open_requests
+from waypost._cli.run.connections import Connection, count_busy
+from waypost._cli.run.load import open_requests
 
 PROGRAM = """
 import os, pathlib, sys

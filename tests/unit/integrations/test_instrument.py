@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import waypost
-from waypost._cli.register.detect import parse_python, server_of
+from waypost._cli.run.detect import parse_python, server_of
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ The program runs in its own process group, so Ctrl-C reaches it only when the wr
 signal after draining the instance. Once the program reads from the terminal, as a debugger does,
 its group becomes the foreground group and receives Ctrl-C directly.
 
-The program's parent is the supervisor (``waypost._cli.register.supervisor``), which terminates the
+The program's parent is the supervisor (``waypost._cli.run.supervisor``), which terminates the
 program if the wrapper is killed.
 """
 
@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Container
 from typing import Final, Protocol
 
 from waypost._cli.port_holder import count_waiting, takes_datagrams
-from waypost._cli.register.supervisor import START, adopt_orphans, kill_children
+from waypost._cli.run.supervisor import START, adopt_orphans, kill_children
 from waypost._cli.terminal import warn
 from waypost._client.host_names import server_names, try_each
 

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Final
 
 from waypost._cli.port_holder import listeners_of
-from waypost._cli.register.supervisor import parents
+from waypost._cli.run.supervisor import parents
 from waypost._cli.terminal import warn
 
 _LOOK_S: Final = 0.3

@@ -18,7 +18,7 @@ from waypost._cli.options import (
     pair,
     with_options,
 )
-from waypost._cli.register.provider import Provider
+from waypost._cli.run.provider import Provider
 from waypost._client.check import complete_checks
 from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.options import VERSION_VARIABLE

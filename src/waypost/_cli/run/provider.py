@@ -29,10 +29,10 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events
-from waypost._cli.register import child
-from waypost._cli.register.listeners import find_address, open_ports, warn_of_other_ports
-from waypost._cli.register.load import PAUSE_S, SHORT_PAUSE_S, ProgramLoad
-from waypost._cli.register.supervisor import fork_supervisor
+from waypost._cli.run import child
+from waypost._cli.run.listeners import find_address, open_ports, warn_of_other_ports
+from waypost._cli.run.load import PAUSE_S, SHORT_PAUSE_S, ProgramLoad
+from waypost._cli.run.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client import signals
 from waypost._client.desired_state import PLACEHOLDER_PORT
@@ -133,7 +133,7 @@ class Provider:
         self._claims.setblocking(False)
         env = env | {CLAIMS_VARIABLE: f"{self._claims.getsockname()[1]} {self._secret}"}
         if sys.platform == "win32":
-            from waypost._cli.register.windows import start_program
+            from waypost._cli.run.windows import start_program
 
             self._start = partial(start_program, command, env)
         else:

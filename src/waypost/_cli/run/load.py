@@ -11,7 +11,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 import waypost
-from waypost._cli.register.connections import count_busy
+from waypost._cli.run.connections import count_busy
 from waypost._cli.terminal import warn
 from waypost._protocol.host_port import join_host_port
 from waypost.model import LoadReport

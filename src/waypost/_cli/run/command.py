@@ -16,11 +16,11 @@ import msgspec
 
 from waypost._cli import client_calls
 from waypost._cli.options import Word, duration, is_given
-from waypost._cli.register import child
-from waypost._cli.register.command import instance_details, instance_options
-from waypost._cli.register.detect import parse_python
-from waypost._cli.register.provider import Provider
-from waypost._cli.register.supervisor import die_of
+from waypost._cli.run import child
+from waypost._cli.run.detect import parse_python
+from waypost._cli.run.provider import Provider
+from waypost._cli.run.register import instance_details, instance_options
+from waypost._cli.run.supervisor import die_of
 from waypost._cli.terminal import warn
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
@@ -155,7 +155,7 @@ def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:
     """Replace this process with the program. Return an exit code on Windows or after an error."""
     try:
         if sys.platform == "win32":
-            from waypost._cli.register.windows import run_in_foreground
+            from waypost._cli.run.windows import run_in_foreground
 
             return run_in_foreground(command, env)
         for number in signal.SIGPIPE, signal.SIGXFSZ:  # Python ignores them, which is inherited.
