@@ -8,7 +8,7 @@ from waypost._client.check import Check, validate_checks
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.readiness import REASONS, is_readiness_url
 from waypost.errors import Invalid, did_you_mean
-from waypost.integrations._launcher import defaults
+from waypost.integrations._hook_defaults import defaults
 from waypost.model import HEALTHS, Health, split_lane
 
 

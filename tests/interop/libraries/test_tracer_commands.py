@@ -31,4 +31,4 @@ def test_both_commands_instrument_the_program(
     command = tracer + run if is_tracer_first else run + tracer
     result = cli.spawn(sys.executable, "-c", "import sys; print(*sys.modules)", command=command)
 
-    assert {MODULES[name], "waypost.integrations._instrument.launch"} <= set(result.out.split())
+    assert {MODULES[name], "waypost.integrations._instrument.program"} <= set(result.out.split())

@@ -30,12 +30,12 @@ from waypost._client.options import (
     ZONE_VARIABLE,
     connect_options,
 )
-from waypost.integrations._instrument.launch import (
+from waypost.integrations._hook_messages import RECEIVER_VARIABLE
+from waypost.integrations._instrument.program import (
     ARGUMENTS_VARIABLE,
     MAIN_VARIABLE,
     python_path,
 )
-from waypost.integrations._launcher import CLAIMS_VARIABLE
 from waypost.integrations._options import service_of
 
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
@@ -123,7 +123,7 @@ def run(
     provider = Provider(name, namespace, details, drain_s=drain, load_from=load_from)
     provider.validate()
     env["WAYPOST_SERVICE"] = name
-    if not (load_from or stop_signal):
+    if not (load_from or stop_signal):  # Only the wrapper implements these options.
         values = details | {"drain": drain, "linger": linger}
         chosen = {key: values[key] for key in values if is_given(key) and key not in _VARIABLES}
         env[ARGUMENTS_VARIABLE] = msgspec.json.encode([name, chosen]).decode()
@@ -147,7 +147,7 @@ def _environment(server: str, namespace: str | None, details: Mapping[str, Any])
     if is_given("server"):  # The default would take precedence over the program's .env file.
         env[ADDRESS_VARIABLE] = server
     # An enclosing 'waypost run' may have set these variables.
-    env[ARGUMENTS_VARIABLE] = env[CLAIMS_VARIABLE] = env[MAIN_VARIABLE] = ""
+    env[ARGUMENTS_VARIABLE] = env[RECEIVER_VARIABLE] = env[MAIN_VARIABLE] = ""
     return env | {"PYTHONPATH": python_path()}
 
 

@@ -2,7 +2,7 @@
 
 ``waypost run`` must choose between ``exec`` and the wrapper before the program starts. The wrapper
 works for every program, because a hook can take over, so every unclear case gets the wrapper. After
-a false match, ``launch`` warns that the program is not registered.
+a false match, the program warns that it is not registered.
 """
 
 import ast

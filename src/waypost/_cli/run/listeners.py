@@ -25,7 +25,7 @@ async def find_address(warn_after_s: float) -> tuple[str | None, int]:
     began_s, warned = monotonic(), ""
     previous: list[int] = []
     while True:
-        # A look is slow on a machine with many sockets, and must not delay a claim or a signal.
+        # A look is slow on a machine with many sockets, and must not delay a hook or a signal.
         listeners, problem = await asyncio.to_thread(_listeners), ""
         ports = sorted({port for _, port in listeners})
         if ports == previous and len(ports) == 1:

@@ -6,7 +6,7 @@ for the requests in flight, forwards the signal, and ends in the same way as the
 signal skips the wait. All other signals are forwarded immediately, because programs give them their
 own meanings. For example, many servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
 
-If a hook in the program claims the service, the wrapper only forwards signals.
+If a hook in the program registers the service, the wrapper only forwards signals.
 
 Registry problems never stop the program. It starts even if the registry is unreachable and is
 registered later. It also keeps running if a newer registration takes over its id.
@@ -14,7 +14,6 @@ registered later. It also keeps running if a newer registration takes over its i
 
 import asyncio
 import contextlib
-import secrets
 import signal
 import socket
 import sys
@@ -40,11 +39,8 @@ from waypost._client.options import NOT_REGISTERED, REGISTER_VARIABLE, is_on
 from waypost._client.registration import drain_to_stop, note_crash
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Unavailable, WaypostError
-from waypost.integrations._instrument.launch import (
-    NO_HOOK,
-    WAIT_FOR_PORT_S,
-)
-from waypost.integrations._launcher import CLAIMS_VARIABLE, DATAGRAM_BYTES, parse_claim
+from waypost.integrations._hook_messages import DATAGRAM_BYTES, Receiver
+from waypost.integrations._instrument.program import NO_HOOK, WAIT_FOR_PORT_S
 from waypost.integrations._options import service_of
 
 RETRY_S: Final = 1.0
@@ -84,8 +80,7 @@ class Provider:
         self._load_from = load_from
         self._load: ProgramLoad | None = None
         """The load of the instance, while this process is responsible for its drain."""
-        self._claims: socket.socket | None = None
-        self._secret = secrets.token_hex()
+        self._hooks: tuple[socket.socket, Receiver] | None = None
         self._drain_s = drain_s
         self._is_json = not output.is_for_people()
         self._signals: asyncio.Queue[int] = asyncio.Queue()
@@ -128,10 +123,10 @@ class Provider:
     ) -> None:
         """Prepare to run a program. This must be called before the event loop starts."""
         self._command = command
-        self._claims = socket.socket(type=socket.SOCK_DGRAM)
-        self._claims.bind(("127.0.0.1", 0))
-        self._claims.setblocking(False)
-        env = env | {CLAIMS_VARIABLE: f"{self._claims.getsockname()[1]} {self._secret}"}
+        udp = socket.socket(type=socket.SOCK_DGRAM)
+        udp.setblocking(False)
+        receiver = Receiver(udp, service_of(self._name))
+        self._hooks, env = (udp, receiver), env | receiver.environment
         if sys.platform == "win32":
             from waypost._cli.run.windows import start_program
 
@@ -162,8 +157,8 @@ class Provider:
                 return await self._run(registry)
             finally:
                 await self._program.close()
-                if self._claims is not None:
-                    self._claims.close()
+                if self._hooks is not None:
+                    self._hooks[0].close()
 
     async def _is_replaced(self) -> bool:
         """Return True if the port still accepts connections after the main process has exited."""
@@ -176,9 +171,7 @@ class Provider:
 
     async def _run(self, registry: waypost.Registry) -> int:
         task = asyncio.create_task(
-            self._live_until_claimed(registry, self._claims)
-            if self._claims
-            else self._live(registry)
+            self._live_until_hooked(registry, *self._hooks) if self._hooks else self._live(registry)
         )
         signalled = asyncio.create_task(self._signals.get())
         crash = ""
@@ -216,8 +209,10 @@ class Provider:
                 )
         return exits.OK if self._program is None else self._program.exit_code
 
-    async def _live_until_claimed(self, registry: waypost.Registry, claims: socket.socket) -> int:
-        """Keep the program registered until one of its hooks claims the service."""
+    async def _live_until_hooked(
+        self, registry: waypost.Registry, udp: socket.socket, receiver: Receiver
+    ) -> int:
+        """Keep the program registered until one of its hooks takes over."""
 
         async def live() -> None:
             try:
@@ -230,34 +225,35 @@ class Provider:
             await asyncio.sleep(WAIT_FOR_PORT_S)
             warn(NO_HOOK)
 
-        loop, selected, state = asyncio.get_running_loop(), "", "wrapper"
+        loop, state = asyncio.get_running_loop(), "wrapper"
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(live())
             while True:
                 try:
-                    message, sender = await loop.sock_recvfrom(claims, DATAGRAM_BYTES)
+                    message, sender = await loop.sock_recvfrom(udp, DATAGRAM_BYTES)
                 except ConnectionError:  # Windows reports here that a reply was not delivered.
                     continue
-                step, address = parse_claim(message, self._secret, service_of(self._name))
-                if step == "ask":
+                previous = receiver.selected
+                kind, address = receiver.receive(message)
+                if kind == "query":
                     if self._chosen_port:
                         is_open = self._chosen_port in await open_ports()
                     else:
                         is_open = self._has_served and state == "wrapper"
-                    selected = "{} {}".format(*self._address) if is_open else selected or address
-                    with contextlib.suppress(OSError):
-                        claims.sendto(selected.encode(), sender)
-                elif step == "start" and state == "wrapper" and not self._has_served:
+                    if is_open:
+                        receiver.selected = "{} {}".format(*self._address)
+                    receiver.reply(sender)
+                elif kind == "start" and state == "wrapper" and not self._has_served:
                     await self._hand_over(task)
                     state, task = "starting", tasks.create_task(expect_hook())
-                elif step == "withdraw" and state == "starting":
+                elif kind == "withdraw" and state == "starting":
                     task.cancel()
                     state, task = "wrapper", tasks.create_task(live())
-                elif step == "final":
-                    if address != selected or state != "hook":
+                elif kind == "serving":
+                    if address != previous or state != "hook":
                         self._watch_ports(int(address.rpartition(" ")[2]))
                     await self._hand_over(task)
-                    state, selected = "hook", address
+                    state = "hook"
 
     async def _hand_over(self, task: "asyncio.Task[None]") -> None:
         await self._finish_attempt()

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from waypost._client.application import SafeLogger
 from waypost._client.own_host import may_be_local
-from waypost.integrations import _launcher
+from waypost.integrations import _hook_messages
 from waypost.integrations._inbound.own_address import Listening, accepts_connections, is_listening
 from waypost.integrations._inbound.stop_signal import can_hold
 from waypost.integrations._options import service_of
@@ -94,8 +94,9 @@ class DetectedServer:
 
     def _defer_to_other_process(self, found: Listening, port: int | None) -> str:
         """Return why this server must wait or has withdrawn, or "" if it may register."""
-        waits = monotonic() < _launcher.helper_until_s
-        reply = _launcher.claim(self.key[0], "ask", "" if waits else f"{found.host} {found.port}")
+        waits = monotonic() < _hook_messages.defer_until_s
+        address = "" if waits else f"{found.host} {found.port}"
+        reply = _hook_messages.send_message(self.key[0], "query", address)
         if not reply:
             return "The program's main server is still starting." if waits else ""
         host, _, digits = reply.partition(" ")
@@ -110,7 +111,7 @@ class DetectedServer:
         return self._withdraw()
 
     def _withdraw(self) -> str:
-        _launcher.claim(self.key[0], "withdraw")
+        _hook_messages.send_message(self.key[0], "withdraw")
         self.stop()
         return "Another server of the program is selected."
 

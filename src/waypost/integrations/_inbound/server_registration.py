@@ -49,6 +49,7 @@ from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState
 from waypost.errors import Invalid, WaypostError
+from waypost.integrations._hook_messages import send_message
 from waypost.integrations._inbound.detected_servers import (
     being_hooked,
     hook_key,
@@ -67,7 +68,6 @@ from waypost.integrations._inbound.workers import (
     join_workers,
     supervisor_id,
 )
-from waypost.integrations._launcher import claim
 from waypost.integrations._options import HookOptions, validate_hook_options
 from waypost.model import Instance, split_lane, validate_service
 from waypost.model._limits import META_PAIRS_MAX
@@ -216,7 +216,7 @@ class ServerRegistration:
             return
         # The port may select a server without a hook, which the wrapper must register.
         if not (self.detected and self.detected.has_other_port(self.details.get("port"))):
-            claim(self._key[0], "start")
+            send_message(self._key[0], "start")
         if self.detected is not None:
             find = self.detected.if_selected(self, find, self.details.get("port"))
         else:
@@ -234,7 +234,7 @@ class ServerRegistration:
 
         def serve(found: Listening) -> bool:
             """Keep the server registered. Return True if the process may start another one."""
-            claim(self._key[0], "final", f"{found.host} {found.port}")
+            send_message(self._key[0], "serving", f"{found.host} {found.port}")
             self._hooked.note_start()
             self._hooked.socket = found
             if not options.registers:

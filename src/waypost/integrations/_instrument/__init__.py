@@ -10,9 +10,9 @@ library. It must not import ``ssl`` or ``asyncio``, start a thread or open a con
 
 from typing import TYPE_CHECKING, Any, Unpack
 
+from waypost.integrations._hook_defaults import defaults
 from waypost.integrations._instrument import clients, servers
 from waypost.integrations._instrument.patches import install_on_import, warn
-from waypost.integrations._launcher import defaults
 
 if TYPE_CHECKING:
     from waypost.integrations._options import HookOptions

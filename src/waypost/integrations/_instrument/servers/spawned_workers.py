@@ -4,8 +4,8 @@ import pickle
 from functools import partial
 from typing import Any
 
+from waypost.integrations._hook_defaults import defaults
 from waypost.integrations._instrument import install_patches
-from waypost.integrations._launcher import defaults
 
 
 def install(module: Any, name: str) -> None:

@@ -28,7 +28,7 @@ def _run_next():
 def _instrument():
     # type: () -> None
     try:
-        from waypost.integrations._instrument.launch import instrument_program
+        from waypost.integrations._instrument.program import instrument_program
 
         instrument_program()
     except Exception as error:

@@ -1,12 +1,7 @@
-"""The messages between ``waypost run`` and the Python processes of its program.
+"""Instruments each Python process of a program that ``waypost run`` has started.
 
-The command passes the arguments of ``instrument`` in an environment variable. A hook sends a
-*claim* to a UDP port on the loopback address when it starts, and a final claim when it has found
-its server. Unlike a pipe or a file, a datagram works through any launcher and needs no directory.
-
-The wrapper receives the claims, and leaves the registration and the drain to the hook. Without a
-wrapper, the program's main process receives them. Both warn if the final claim does not arrive.
-Before that claim, a detected server asks which address is selected, and withdraws if it is another.
+The command passes the arguments of ``instrument`` in an environment variable. If the program has
+replaced the command, its main process also receives the messages of the hooks.
 """
 
 import os
@@ -14,10 +9,10 @@ import sys
 from time import monotonic
 from types import ModuleType
 
-from waypost.integrations import _launcher
+from waypost.integrations import _hook_messages
+from waypost.integrations._hook_messages import DATAGRAM_BYTES, Receiver
 from waypost.integrations._instrument import install_patches
 from waypost.integrations._instrument.patches import install_on_import
-from waypost.integrations._launcher import CLAIMS_VARIABLE, DATAGRAM_BYTES, parse_claim
 
 ARGUMENTS_VARIABLE = "_WAYPOST_RUN"
 """The name and the options as a JSON list, or "" if no server is to be hooked."""
@@ -62,43 +57,40 @@ def instrument_program() -> None:
     pid, _, service = os.environ.get(MAIN_VARIABLE, "").partition(" ")
     if pid == str(os.getpid()):
         os.environ[_MAIN_ARGV_VARIABLE] = ascii(sys.argv[1:])
-        _receive_claims(service)
+        _receive_messages(service)
     elif (
         pid
         and os.environ.get(_MAIN_ARGV_VARIABLE) != ascii(sys.argv[1:])
         and "from multiprocessing." not in str(sys.orig_argv)
     ):
-        _launcher.helper_until_s = monotonic() + WAIT_FOR_PORT_S
+        _hook_messages.defer_until_s = monotonic() + WAIT_FOR_PORT_S
 
 
-def _receive_claims(service: str) -> None:
-    """Reply to claims, and warn if none is final. The thread uses nothing that gevent patches."""
+def _receive_messages(service: str) -> None:
+    """Reply to the hooks, and warn if none serves. The thread uses nothing that gevent patches."""
     import _socket
     import _thread
     from contextlib import closing, suppress
 
-    receiver, secret = _socket.socket(type=_socket.SOCK_DGRAM), os.urandom(16).hex()
-    receiver.bind(("127.0.0.1", 0))
-    receiver.settimeout(WAIT_FOR_PORT_S)
-    os.environ[CLAIMS_VARIABLE] = f"{receiver.getsockname()[1]} {secret}"
+    udp = _socket.socket(type=_socket.SOCK_DGRAM)
+    udp.settimeout(WAIT_FOR_PORT_S)
+    receiver = Receiver(udp, service)
+    os.environ.update(receiver.environment)
 
     def wait() -> None:
-        selected = ""
-        with suppress(OSError), closing(receiver):
+        with suppress(OSError), closing(udp):
             while True:
                 try:
-                    message, sender = receiver.recvfrom(DATAGRAM_BYTES)
+                    message, sender = udp.recvfrom(DATAGRAM_BYTES)
                 except TimeoutError:
                     os.write(2, f"waypost: {NO_HOOK}\n".encode())
-                    receiver.settimeout(None)
+                    udp.settimeout(None)
                     continue
-                step, address = parse_claim(message, secret, service)
-                if step == "ask":
-                    selected = selected or address
-                    receiver.sendto(selected.encode(), sender)
-                elif step == "final":
-                    selected = address
-                    receiver.settimeout(None)
+                kind, _ = receiver.receive(message)
+                if kind == "query":
+                    receiver.reply(sender)
+                elif kind == "serving":
+                    udp.settimeout(None)
 
     start = _thread.start_new_thread
     if monkey := sys.modules.get("gevent.monkey"):  # The program's sitecustomize has already run.
