@@ -16,8 +16,8 @@ Rng = Callable[[], float]
 class Policy(Protocol):
     """A strategy for picking one of several instances.
 
-    ``pick`` is performance-critical and takes no lock. It reads a single attribute that ``replace``
-    swaps atomically, so it sees either the old or the new instances, but never a mixture.
+    ``pick`` is performance-critical and takes no lock. While another thread runs ``replace``, it
+    must return one of the old or the new instances.
     """
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
