@@ -31,6 +31,10 @@ def page() -> Iterator[str]:
         'around a name with a slash or a dot, as in `[services."staging/orders"]`.'
     )
     yield (
+        'A line `source = "NAME"` above the first table names the '
+        "[source](../how-to/gitops.md#name-the-source) of all files that are applied together."
+    )
+    yield (
         f"One command applies at most {ENTRIES_MAX:,} entries and {REQUEST_BYTES_MAX >> 20} MiB. "
         "Editors can check the files with the [JSON Schema](apply.schema.json), which `waypost "
         "export --schema` also prints."

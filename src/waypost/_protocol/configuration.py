@@ -53,14 +53,20 @@ class ConfigurationResult(msgspec.Struct, frozen=True, array_like=True):
     warnings: list[str] = []
 
 
+def validate_source(source: object) -> str:
+    """Return the name of a source, or raise ``Invalid``."""
+    if isinstance(source, str) and 0 < len(source) <= SOURCE_CHARS_MAX and source.isprintable():
+        return source
+    raise Invalid(
+        f'The source is invalid. Write source = "NAME" with 1 to {SOURCE_CHARS_MAX} characters.',
+        field="source",
+    )
+
+
 def validate_header(configuration: Apply) -> None:
     """Raise ``Invalid`` if a configuration has too many entries, or its source is malformed."""
-    source, namespace = configuration.source, configuration.namespace
-    if not (0 < len(source) <= SOURCE_CHARS_MAX and source.isprintable()):
-        raise Invalid(
-            f"The source is invalid. Pass --source with 1 to {SOURCE_CHARS_MAX} characters.",
-            field="source",
-        )
+    validate_source(configuration.source)
+    namespace = configuration.namespace
     if namespace and validate_namespace(namespace) != namespace:
         raise Invalid("The namespace has uppercase letters. Use lowercase.", field="namespace")
     if (count := configuration.count) > ENTRIES_MAX:

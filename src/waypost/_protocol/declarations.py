@@ -74,8 +74,8 @@ class EntrySource(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     namespace: str
     """The default namespace with which the configuration was applied."""
-    tenant: str
-    """The identity or "@RULE" that has applied the configuration, or "" without a token."""
+    identity: str
+    """The identity that has applied the configuration, or "" without a token."""
 
 
 class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -216,7 +216,7 @@ Identities are stored in the log and in snapshots, so their size must be bounded
 ENTRIES_MAX: Final = 1_000
 """The maximum number of entries in one ``waypost apply``, which the catalog applies in one step."""
 SOURCE_CHARS_MAX: Final = 512
-"""The maximum length of a source's name. It fits the address of a repository and a long path."""
+"""The maximum length of a source's name. It fits a long path, which is the default."""
 
 # Native requests
 

@@ -1,10 +1,8 @@
 """Tests for ``waypost apply``, ``diff`` and ``export`` on a secured node."""
 
 import json
-import subprocess
 import tomllib
 from collections.abc import Iterator
-from pathlib import Path
 
 import httpx2
 import pytest
@@ -25,6 +23,7 @@ ORDERS = """
 min_instances = 2
 rollout = { steps = [1, 10, 50, 100], hold = "5m", automatic = true }
 """
+PRUNE_ALL = "--prune", "--anyway"
 TEAMS = """
 [identities.shop]
 operate = ["orders", "cart"]
@@ -104,17 +103,17 @@ def test_prune_removes_only_the_entries_of_its_source_and_namespace(site: Site) 
     assert site.names() == ["dns", "other", "production/orders", "staging/cart", "staging/orders"]
     assert site.names() == list(site.run("export", "--json").json["services"])
     selected = site.run("export", "--namespace", "staging", "--json").json
-    assert selected == {"services": {"/dns": {}, "cart": {}, "orders": {}}}
+    assert selected["services"] == {"/dns": {}, "cart": {}, "orders": {}}
 
 
 def test_deleted_identity_is_reported_in_another_namespace(site: Site) -> None:
     site.apply("[identities.leaver]")
 
-    elsewhere = site.apply("", "--namespace", "staging", "--prune")
+    elsewhere = site.apply("", "--namespace", "staging", *PRUNE_ALL)
 
     assert elsewhere.out.startswith("? [identities.leaver]")
     assert "only with --namespace /" in elsewhere.out
-    assert site.apply("", "--namespace", "/", "--prune").out.startswith("- [identities.leaver]")
+    assert site.apply("", "--namespace", "/", *PRUNE_ALL).out.startswith("- [identities.leaver]")
 
 
 def test_identity_applies_in_its_default_namespace(site: Site) -> None:
@@ -150,7 +149,7 @@ def test_team_applies_and_sees_only_its_own_services(site: Site) -> None:
     assert site.send("apply", "[services.orders]", by="reviewer").code == 4
 
 
-def test_tenant_cannot_prune_or_change_by_naming_another_tenants_source(site: Site) -> None:
+def test_only_an_admin_takes_over_the_entry_of_a_team(site: Site) -> None:
     site.apply(TEAMS, file="admin")
     site.apply(ORDERS + "[services.cart]", by="shop")
 
@@ -163,10 +162,13 @@ def test_tenant_cannot_prune_or_change_by_naming_another_tenants_source(site: Si
     )
     assert site.names() == ["ads", "cart", "orders"]
 
-    site.apply(ORDERS, "--take-over", by="rival")
-    site.apply("", "--prune", by="shop")
+    for file in "ab":
+        denied = site.send("apply", ORDERS, "--take-over", "--anyway", by="rival", file=file)
+        assert (denied.code, "Only an admin" in denied.err) == (4, True)
+    site.apply(ORDERS, "--take-over")
+    site.apply("", *PRUNE_ALL, by="shop")
     assert site.names() == ["ads", "orders"]
-    lines = map(json.loads, site.run("audit", "--by", "rival").out.splitlines())
+    lines = map(json.loads, site.run("audit", "--by", "operator").out.splitlines())
     assert ("take-entry", "services.orders") in [
         (did["what"], did.get("entry")) for line in lines for did in line["did"]
     ]
@@ -178,7 +180,7 @@ def test_tokens_survive_a_change_and_end_with_the_entry(site: Site) -> None:
 
     site.apply(TEAMS.replace('"cart"', '"ads"') + "[services.ads]")
     assert site.names(by="shop") == ["ads"]
-    site.apply("", "--prune")
+    site.apply("", *PRUNE_ALL)
     assert "The token is unknown" in site.run("export", by="shop").err
 
 
@@ -195,15 +197,15 @@ def test_identity_from_allow_is_pruned_only_after_it_was_taken_over(site: Site) 
     exported = site.run("export").out
 
     site.apply(exported)
-    site.apply("", "--prune")
+    site.apply("", *PRUNE_ALL)
     assert site.names("identities") == ["orders"]
     site.apply(exported, "--take-over")
     site.run("revoke", "orders")
     site.run("allow", "orders")
-    site.apply("", "--prune")
+    site.apply("", *PRUNE_ALL)
     assert site.names("identities") == ["orders"]
     site.apply(exported, "--take-over")
-    site.apply("", "--prune")
+    site.apply("", *PRUNE_ALL)
     assert site.names("identities") == []
 
 
@@ -238,7 +240,7 @@ def test_changed_trust_rule_ends_only_the_logins_that_it_refuses(site: Site) -> 
 
     site.apply(rule + 'claims.sub = "shop:orders"')
     assert site.server.node.catalog.service_names() == ["orders"]
-    site.apply("", "--prune")
+    site.apply("", *PRUNE_ALL)
     assert site.server.node.catalog.service_names() == []
 
 
@@ -249,7 +251,7 @@ def test_restore_without_trust_rules_leaves_nothing_to_prune(site: Site) -> None
     restore(backup, data, name="r", revoke_all=True)
 
     with server_in_thread(NodeConfig(name="r", data_dir=str(data))) as thread:
-        assert Site(site.cli, thread.server).apply("", "--prune").out.startswith("No changes.")
+        assert Site(site.cli, thread.server).apply("", *PRUNE_ALL).out.startswith("No changes.")
 
 
 def test_secret_url_stays_out_of_all_output(site: Site) -> None:
@@ -295,20 +297,26 @@ def test_webhook_has_the_rights_of_the_identity_that_set_its_url(site: Site) -> 
     assert origins == ["", "", ANYWHERE, ANYWHERE, ""]
 
 
-def test_clones_of_a_repository_are_one_source(site: Site) -> None:
-    def clone(name: str, remote: str, text: str) -> Path:
-        (directory := site.cli.directory / name / "waypost").mkdir(parents=True)
-        for command in ["init", "-q"], ["remote", "add", "origin", remote]:
-            subprocess.run(["git", *command], cwd=directory.parent, check=True)
-        (directory / "services.toml").write_text(text)
-        return directory
+def test_named_source_is_the_same_at_every_path(site: Site) -> None:
+    site.apply('source = "shop"\n[services.a]\n[services.b]', file="laptop")
+    exported = site.run("export").out
+    site.apply('source = "ads"\n[services.c]', "--prune", file="laptop")
+    assert site.send("diff", site.run("export").out, "--prune").code == 0
 
-    clones = (
-        clone("laptop", "git@git.example:Acme/shop.git", "[services.a]\n[services.b]"),
-        clone("rival", "git@git.example:acme/ads.git", "[services.c]"),
-        clone("ci", "https://job:hunter2@git.example:8443/acme/shop", "[services.a]"),
-    )
-    results = [site.run("apply", str(each), "--prune", "--json") for each in clones]
+    site.apply(exported.replace("[services.b]", "lanes = true"), "--prune", file="ci")
 
-    assert results[-1].json["source"] == "git.example/acme/shop:waypost"
     assert site.names() == ["a", "c"]
+
+
+def test_prune_refuses_a_file_without_entries(site: Site) -> None:
+    (directory := site.cli.directory / "files").mkdir()
+    for name in "ab":
+        (directory / f"{name}.toml").write_text(f'source = "shop"\n[services.{name}]')
+    site.run("apply", str(directory))
+
+    for text in "", 'source = "shop"\n[services]':
+        (file := directory / "b.toml").write_text(text)
+        for action, path in ("diff", directory), ("apply", directory), ("apply", file):
+            refused = site.run(action, str(path), "--prune")
+            assert (refused.code, "b.toml declares no entries" in refused.err) == (64, True)
+    assert site.names() == ["a", "b"]

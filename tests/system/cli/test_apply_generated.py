@@ -55,18 +55,20 @@ def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
         server, writes = connection_string_for(thread.server), record_writes(thread.server)
 
         @settings(SLOW, max_examples=examples)
-        @given(CONFIGURATIONS, st.sampled_from([(), ("--source", "git")]))
-        def check(configuration: Apply, source: tuple[str, ...]) -> None:
+        @given(CONFIGURATIONS)
+        def check(configuration: Apply) -> None:
             request, before = ConfigurationRequest("apply", configuration), len(writes)
             asyncio.run(request_configuration(server, request))
             assert (after := len(writes)) <= before + 1
 
             file = exported(cli, server)
-            entries = {key: each.entry for key, each in read_configuration(file, "").items()}
+            entries = {
+                key: each.entry for key, each in read_configuration(file, "").entries.items()
+            }
             assert entries == shown(configuration)
             validator.validate(tomllib.loads(file.read_text("utf-8")))
-            assert cli.run("diff", str(file), "--prune", *source, server=server).code == 0
-            assert cli.run("apply", str(file), "--prune", *source, server=server).code == 0
+            assert cli.run("diff", str(file), "--prune", "--anyway", server=server).code == 0
+            assert cli.run("apply", str(file), "--prune", "--anyway", server=server).code == 0
             asyncio.run(request_configuration(server, request))
             assert len(writes) == after
 
@@ -104,7 +106,9 @@ def test_killed_node_has_the_old_or_the_new_configuration(cli: Cli, examples: in
             node.start()
 
             file = exported(cli, operator_connection_string(directory))
-            entries = {key: each.entry for key, each in read_configuration(file, "").items()}
+            entries = {
+                key: each.entry for key, each in read_configuration(file, "").entries.items()
+            }
             assert entries in [shown(each) for each in allowed]
 
         check()

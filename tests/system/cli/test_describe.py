@@ -107,11 +107,11 @@ def test_gunicorn_that_gives_up_has_crashed(cli: Cli, admin: str, tmp_path: Path
 
 def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path: Path) -> None:
     (path := tmp_path / "shop.toml").write_text(
-        "[services.orders]\nmin_instances = 3\nlanes = true\n[services.mail]\n"
+        "source = 'shop'\n[services.orders]\nmin_instances = 3\nlanes = true\n[services.mail]\n"
     )
     permanent = "--port", "1", "--host", "127.0.0.1", "--ttl", "0", "--version", "1"
     for arguments in (
-        ("apply", str(path), "--source", "shop"),
+        ("apply", str(path)),
         ("register", "orders", "--id", "o1", *permanent),
         ("register", "orders~fix-42", *permanent),
         ("register", "orders", "--id", "o2", *permanent[:-1], "2"),

@@ -41,8 +41,8 @@ rollout start: --to --steps --hold --require-evidence --max-error-increase --max
     --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
 rollout status: --wait
 ready: --version --instance --timeout
-diff: --prune --source --take-over
-apply: --prune --source --take-over
+diff: --prune --anyway --take-over
+apply: --prune --anyway --take-over
 export: --schema
 ui: --port
 allow: --lanes --namespace

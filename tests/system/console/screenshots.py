@@ -32,8 +32,8 @@ async def declare(cluster: ClusterProcesses, http: httpx2.AsyncClient) -> None:
     """Declare a service, and register an instance in one of its lanes."""
     with tempfile.TemporaryDirectory() as directory:
         config = Path(directory, "waypost.toml")
-        config.write_text("[services.orders]\nmin_instances = 4\nlanes = true\n")
-        options = "--source", "shop", "--server", cluster.nodes["a"].address
+        config.write_text("source = 'shop'\n[services.orders]\nmin_instances = 4\nlanes = true\n")
+        options = "--server", cluster.nodes["a"].address
         result = await asyncio.to_thread(run_process, [*WAYPOST, "apply", str(config), *options])
         assert result.code == 0, result
     body = {"host": "127.0.0.1", "port": 8000, "ttl": 0}

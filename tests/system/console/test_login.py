@@ -239,12 +239,12 @@ def test_namespaces_lanes_and_declared_services(
 ) -> None:
     config, url = tmp_path / "waypost.toml", cluster.url("a")
     config.write_text(
-        "[namespaces.staging]\nlanes = true\n"
+        "source = 'shop-repo'\n[namespaces.staging]\nlanes = true\n"
         '[services."staging/ratings"]\nmin_instances = 2\n'
         "rollout = { steps = [10, 100], automatic = true }\n"
         '[services."staging/mail"]\n[services."prod/ratings"]\n'
     )
-    cluster.run("apply", str(config), "--source", "shop-repo")
+    cluster.run("apply", str(config))
     for path, health in (
         ("ratings/instances/r-1", "passing"),
         ("ratings~fix/instances/l-1", "critical"),

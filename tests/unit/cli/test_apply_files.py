@@ -19,6 +19,8 @@ VALIDATOR = jsonschema.Draft7Validator(json.loads(schema_text()))
 RULE = 'issuer = "https://a.invalid", audience = "a", claims.sub = "*"'
 FOUND_BY_THE_SCHEMA = {
     "service.a = {}": "service: The table is unknown. Did you mean 'services'?",
+    "source = 1": "source: The source is invalid.",
+    'services.a.source = "a"': "services.a.source: The key is unknown. Move it above",
     "services = 1": "services: The value is not a table.",
     "services.a = 1": "services.a: Expected a table, got an integer.",
     "services.a.min_instance = 1": "services.a.min_instance: The key is unknown. Did you mean",
@@ -75,9 +77,19 @@ def test_duplicate_names_both_files(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).write_text(f'[services."{service}"]')
 
-    assert len(read_configuration(tmp_path, "")) == 2
+    assert len(read_configuration(tmp_path, "").entries) == 2
     with pytest.raises(Invalid, match=r"y\.toml: services.* declared in .*x\.toml: services"):
         read_configuration(tmp_path, "staging")
+
+
+def test_directory_has_one_source(tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_text('source = "shop"')
+    (tmp_path / "b.toml").write_text("[services.b]")
+    assert read_configuration(tmp_path, "").source == "shop"
+
+    (tmp_path / "c.toml").write_text('source = "ads"')
+    with pytest.raises(Invalid, match=r"c\.toml: source: Another file names the source 'shop'"):
+        read_configuration(tmp_path, "")
 
 
 def test_directory_without_files_is_refused(tmp_path: Path) -> None:

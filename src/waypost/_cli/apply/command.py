@@ -11,8 +11,7 @@ import click
 
 from waypost._cli import exits, output
 from waypost._cli.apply import differences
-from waypost._cli.apply.files import Written, entry_text, read_configuration
-from waypost._cli.apply.source import default_source
+from waypost._cli.apply.files import Written, entry_text, line_text, read_configuration
 from waypost._cli.apply.tables import TABLES, schema_text, table_of, values_of
 from waypost._cli.client_calls import default_namespace, run
 from waypost._cli.options import json_option, namespace_option, server_option, with_options
@@ -35,16 +34,11 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
         is_flag=True,
         help="Remove the entries that this source has applied, but that it no longer has.",
     ),
-    click.option(
-        "--source",
-        metavar="NAME",
-        help="The name under which the registry records the entries. Defaults to the Git "
-        "repository and the path inside it, or else to this machine and the path.",
-    ),
+    click.option("--anyway", is_flag=True, help="Prune even if a file declares no entries."),
     click.option(
         "--take-over",
         is_flag=True,
-        help="Move the entries to this source if they have another source or none.",
+        help="Move the entries to this source from another source or none. Only for admins.",
     ),
     namespace_option,
     server_option,
@@ -98,7 +92,7 @@ async def _send(
     server: str,
     *,
     prune: bool,
-    source: str | None,
+    anyway: bool,
     take_over: bool,
     namespace: str | None,
 ) -> int:
@@ -107,8 +101,12 @@ async def _send(
     except Unavailable:
         read_configuration(path, "any")  # An invalid file is reported even without a registry.
         raise
-    written = read_configuration(path, namespace)
-    source = default_source(path) if source is None else source
+    source, written, empty_files = read_configuration(path, namespace)
+    if prune and empty_files and not anyway:
+        raise Invalid(
+            f"{empty_files[0]} declares no entries, as if its template had failed. Repair or "
+            "delete the file, or pass --anyway to prune its former entries."
+        )
     header = Apply(source, prunes=prune, namespace=namespace, takes_over=take_over)
     wanted = header.with_entries({key: each.entry for key, each in written.items()})
     validate_header(wanted)
@@ -145,6 +143,11 @@ async def _export(server: str, namespace: str | None) -> int:
     request = ConfigurationRequest("export", Apply("", namespace=namespace))
     result = await request_configuration(server, request)
     entries, document = result.stored.entries(), dict[str, dict[str, object]]()
+    sources = {change.owner.name for change in result.changes if change.owner}
+    # A file has only one source, so the entries of several get comments instead.
+    header = {"source": min(sources)} if len(sources) == 1 else {}
+    if header and not output.is_json_chosen():
+        click.echo(f"{line_text(('source',), header['source'])}\n".encode())
     # The order of the trust rules is their priority, so it is kept.
     for change in sorted(
         result.changes,
@@ -156,12 +159,12 @@ async def _export(server: str, namespace: str | None) -> int:
         if output.is_json_chosen():
             document.setdefault(change.kind, {})[name] = values_of(table_of(entry))
             continue
-        if change.owner is not None:
+        if change.owner is not None and not header:
             echo(f"# Source: {change.owner.name}")
         # TOML is UTF-8, whatever the encoding of the terminal is.
         click.echo(f"{entry_text((change.kind, name), entry)}\n".encode())
     if output.is_json_chosen():
-        output.print_json(document)
+        output.print_json({**header, **document})
     return exits.OK
 
 

@@ -74,11 +74,11 @@ def _note(change: EntryChange, namespace: str) -> str:
             option = f"--namespace {owner.namespace or '/'}"
             return f"not in the files, but --prune removes it only with {option}"
         case "stale" if owner is not None:
-            return f"not in the files, but only {owner.tenant} or an admin can prune it"
+            return f"not in the files, but only {owner.identity} or an admin can prune it"
         case "stale":
             return "no longer in the files; --prune removes it"
         case "keep" if owner is not None:
-            return f"belongs to {owner.name}, applied by {owner.tenant or 'anyone'}"
+            return f"belongs to {owner.name}, applied by {owner.identity or 'anyone'}"
         case _ if owner is not None:
             return f"taken over from {owner.name}"
         case _:

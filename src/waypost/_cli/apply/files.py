@@ -18,7 +18,7 @@ from waypost._cli.apply.tables import (
     table_of,
     values_of,
 )
-from waypost._protocol.configuration import validate_entry
+from waypost._protocol.configuration import validate_entry, validate_source
 from waypost._protocol.declarations import Entry, EntryKey, EntryKind, key_text, quoted
 from waypost._protocol.identities import Grants, validate_grants
 from waypost.errors import Invalid, did_you_mean
@@ -45,20 +45,45 @@ class Written(NamedTuple):
     """The file and the key as it is spelled there."""
 
 
-def read_configuration(path: Path, namespace: str) -> dict[EntryKey, Written]:
-    """Return the canonical entries in a file or below a directory, or raise ``Invalid``."""
+class Configuration(NamedTuple):
+    """The contents of a file, or of all files below a directory."""
+
+    source: str
+    entries: dict[EntryKey, Written]
+    empty_files: list[Path]
+    """The files that declare no entry."""
+
+
+def read_configuration(path: Path, namespace: str) -> Configuration:
+    """Return the source and the canonical entries at a path, or raise ``Invalid``."""
     files = list(_files_below(path)) if path.is_dir() else [path]
     if not files:
-        # Otherwise, --prune with a wrong path would delete everything.
-        raise Invalid(f"{path} has no .toml files. Check the path, or add an empty file.")
-    entries = dict[EntryKey, Written]()
+        raise Invalid(f"{path} has no .toml files. Check the path.")
+    source, entries, empty_files = "", dict[EntryKey, Written](), list[Path]()
     for file in files:
-        for key, written in _read_file(file, namespace):
+        document = _parse(file)
+        if "source" in document:
+            source = _source_of(file, document.pop("source"), source)
+        if not any(document.values()):
+            empty_files.append(file)
+        for key, written in _entries_of(file, document, namespace):
             if (first := entries.setdefault(key, written)) is not written:
                 raise Invalid(
                     f"{written.place}: The entry is already declared in {first.place}. Remove one."
                 )
-    return entries
+    # With a fixed default or a base name, unrelated files would prune each other's entries.
+    return Configuration(source or str(path.resolve()), entries, empty_files)
+
+
+def _source_of(file: Path, value: object, earlier: str) -> str:
+    try:
+        source = validate_source(value)
+    except Invalid as error:
+        raise _invalid(file, ("source",), error.message) from None
+    if earlier not in ("", source):
+        message = f"Another file names the source {earlier!r}. Apply each source separately."
+        raise _invalid(file, ("source",), message)
+    return source
 
 
 def _files_below(directory: Path) -> Iterator[Path]:
@@ -71,19 +96,24 @@ def _files_below(directory: Path) -> Iterator[Path]:
                 yield path
 
 
-def _read_file(file: Path, namespace: str) -> Iterator[tuple[EntryKey, Written]]:
+def _parse(file: Path) -> dict[str, Any]:
     with file.open("rb") as stream:
         data = stream.read(REQUEST_BYTES_MAX + 1)
     if len(data) > REQUEST_BYTES_MAX:
         raise Invalid(f"{file} is larger than {REQUEST_BYTES_MAX >> 20} MiB. Divide it.")
     try:
-        document = tomllib.loads(data.decode("utf-8-sig"))
+        return tomllib.loads(data.decode("utf-8-sig"))
     except (ValueError, RecursionError) as error:
         raise Invalid(f"{file}: The file is not valid TOML. {error}.") from None
+
+
+def _entries_of(
+    file: Path, document: dict[str, Any], namespace: str
+) -> Iterator[tuple[EntryKey, Written]]:
     for written_kind, tables in document.items():
         kind: EntryKind | None = next((each for each in TABLES if each == written_kind), None)
         if kind is None:
-            hint = did_you_mean(written_kind, TABLES) or f" Use {', '.join(TABLES)}."
+            hint = did_you_mean(written_kind, [*TABLES, "source"]) or f" Use {', '.join(TABLES)}."
             raise _invalid(file, (written_kind,), f"The table is unknown.{hint}")
         if not isinstance(tables, dict):
             raise _invalid(file, (kind,), f"The value is not a table. Write [{kind}.NAME].")
@@ -121,6 +151,8 @@ def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[Table]
 def _fix_for(unknown: str, key: tuple[str, ...], kind: type[msgspec.Struct]) -> str:
     """Return the advice for an unknown key in the table that has the given key and type."""
     known = kind.__struct_fields__
+    if unknown == "source":
+        return " Move it above the first table."
     if "rollout" in known and unknown in RolloutTable.__struct_fields__:
         return f" Move it to [{key_text((*key, 'rollout'))}]."
     if kind is RolloutTable and unknown in TABLES["services"].__struct_fields__:

@@ -201,6 +201,10 @@ class TrustTable(_GrantsTable, frozen=True, kw_only=True):
 class ConfigurationFile(_Table, frozen=True):
     """A file for 'waypost apply'."""
 
+    source: (
+        Annotated[str, _about("The name of the configuration that manages the entries.")]
+        | UnsetType
+    ) = UNSET
     services: dict[str, ServiceTable] = {}
     namespaces: dict[str, NamespaceTable] = {}
     identities: dict[str, IdentityTable] = {}

@@ -2,8 +2,8 @@
 
 ``plan`` decides on the changes without modifying the catalog, so ``waypost diff`` uses it too.
 
-An entry belongs to the source that has created it, and to the tenant that applied that source. Only
-they can change or prune the entry without taking it over. An admin may act for any tenant. An entry
+An entry belongs to the source that has created it, and to the identity that applied that source.
+Only they can change or prune it. An admin may act for any identity, and take entries over. An entry
 that already has the wanted value keeps its source, so applying an export changes nothing.
 """
 
@@ -39,7 +39,6 @@ from waypost._server.catalog.permissions import may_declare
 from waypost._server.catalog.routing import note_declared
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Share
-from waypost._server.tenants import describe, tenant_of
 from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import namespace_of
 
@@ -55,14 +54,14 @@ Every node monitors a declared service and exports its metrics, which costs more
 class Applicant(NamedTuple):
     """The client that compares, applies or exports a configuration."""
 
-    tenant: str
+    identity: str
     grants: Grants
 
     def may_read(self, key: EntryKey) -> bool:
         return self.grants.viewer or may_declare(self.grants, key)
 
     def acts_for(self, source: EntrySource) -> bool:
-        return self.grants.admin or source.tenant in ("", self.tenant)
+        return self.grants.admin or source.identity in ("", self.identity)
 
 
 def applicant_of(catalog: Catalog, name: str) -> Applicant:
@@ -74,7 +73,7 @@ def applicant_of(catalog: Catalog, name: str) -> Applicant:
         grants = Grants(admin=True)
     elif is_open or not name:
         grants = replace(grants, operate=(EVERYTHING,))
-    return Applicant(tenant_of(name), grants)
+    return Applicant(name, grants)
 
 
 def stored_keys(catalog: Catalog) -> list[EntryKey]:
@@ -106,6 +105,8 @@ def stored_entry(catalog: Catalog, key: EntryKey) -> Entry | None:
 
 def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryChange] | Refused:
     """Return the effect of a command on its entries and on the stale ones, or a refusal."""
+    if command.takes_over and not applicant.grants.admin:
+        return Refused(Denied.code, "Only an admin may take entries over. Remove --take-over.")
     sources, wanted = catalog.declarations.sources, command.entries()
     changes = list[EntryChange]()
     for key, entry in wanted.items():
@@ -153,9 +154,10 @@ def _needed_grant(key: EntryKey) -> str:
 def _conflict(command: Apply, source: EntrySource) -> Refused:
     owner = f"the source {source.name!r}"
     if source.name == command.source:
-        owner = f"{describe(source.tenant)}, which has applied a source of the same name"
+        owner = f"the identity {source.identity!r}, which has applied a source of the same name"
     return Refused(
-        Rejected.code, f"The entry belongs to {owner}. Change it there, or pass --take-over."
+        Rejected.code,
+        f"The entry belongs to {owner}. Change it there, or use --take-over as an admin.",
     )
 
 
@@ -236,7 +238,7 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
             source = sources.get(key)
             if source is None or (command.takes_over and not _owns(command, applicant, source)):
                 source = sources[key] = EntrySource(
-                    command.source, command.namespace, applicant.tenant
+                    command.source, command.namespace, applicant.identity
                 )
             _store(catalog, change, entry, source)
         catalog.applied.configured.append((author, command.source, change, entry))

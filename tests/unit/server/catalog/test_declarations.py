@@ -17,7 +17,7 @@ from waypost._protocol.commands import (
     SetAccess,
     SetRouting,
 )
-from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.declarations import DeclaredService, EntrySource
 from waypost._protocol.identities import DNS, Grants, Quota, sha256_of
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.catalog import declarations
@@ -97,6 +97,15 @@ def test_declarations_count_toward_the_quota() -> None:
     assert isinstance(outcome("a", "b", "c"), Refused)
     assert outcome("c", "d") == 4
     assert (outcome(), feed.catalog.owners.total_of("team").bytes) == (2, 0)
+
+
+def test_subjects_of_a_trust_rule_do_not_share_a_source() -> None:
+    feed = Feed()
+    feed.one(SetAccess(True, has_operators=True))
+    shop, ads = (declarations.applicant_of(feed.catalog, name) for name in ("shop@ci", "ads@ci"))
+    source = EntrySource("git", "", shop.identity)
+
+    assert (shop.acts_for(source), ads.acts_for(source)) == (True, False)
 
 
 def test_open_registry_limits_its_declarations(monkeypatch: pytest.MonkeyPatch) -> None:

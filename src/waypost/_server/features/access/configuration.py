@@ -75,7 +75,7 @@ class ConfigurationOperations:
         # A viewer sees the changes that an admin would make, so a review needs no right to write.
         is_review = request.action == "diff" and applicant.grants.viewer
         if is_review:
-            applicant = Applicant(applicant.tenant, Grants(admin=True))
+            applicant = Applicant(applicant.identity, Grants(admin=True))
         command = await self._validated(request.configuration, applicant)
         if isinstance(changes := plan(self._node.catalog, command, applicant), Refused):
             raise error_of(changes)
