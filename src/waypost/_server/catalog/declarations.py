@@ -60,6 +60,9 @@ class Applicant(NamedTuple):
     def may_read(self, key: EntryKey) -> bool:
         return self.grants.viewer or may_declare(self.grants, key)
 
+    def source_of(self, command: Apply) -> EntrySource:
+        return EntrySource(command.source, command.namespace, self.identity)
+
     def acts_for(self, source: EntrySource) -> bool:
         return self.grants.admin or source.identity in ("", self.identity)
 
@@ -118,7 +121,7 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
         action: EntryAction = "add" if before is None else "change"
         if written == before:
             action = (
-                "take" if command.takes_over and not _owns(command, applicant, source) else "keep"
+                "take" if command.takes_over and source != applicant.source_of(command) else "keep"
             )
         elif source is not None and not (is_own or command.takes_over):
             return _refused(key, _conflict(command, source))
@@ -126,21 +129,12 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
     stale = (key for key, source in sources.items() if source.name == command.source)
     for key in sorted(key for key in stale if key not in wanted):
         # One source declares the services of several namespaces, but its other entries only once.
-        is_listed = key[0] != "services" or sources[key].namespace == command.namespace
-        if is_listed and may_declare(applicant.grants, key):
-            is_own = _owns(command, applicant, sources[key])
+        is_in_namespace = sources[key].namespace == command.namespace
+        if (is_in_namespace or key[0] != "services") and may_declare(applicant.grants, key):
+            is_own = is_in_namespace and applicant.acts_for(sources[key])
             action = "remove" if is_own and command.prunes else "stale"
             changes.append(EntryChange(*key, action, None if is_own else sources[key]))
     return _refusal_of_result(catalog, command, changes) or changes
-
-
-def _owns(command: Apply, applicant: Applicant, source: EntrySource | None) -> bool:
-    """Return True if the command could prune an entry of that source."""
-    return (
-        source is not None
-        and (source.name, source.namespace) == (command.source, command.namespace)
-        and applicant.acts_for(source)
-    )
 
 
 def _needed_grant(key: EntryKey) -> str:
@@ -236,10 +230,8 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
             _remove(catalog, key)
         else:
             source = sources.get(key)
-            if source is None or (command.takes_over and not _owns(command, applicant, source)):
-                source = sources[key] = EntrySource(
-                    command.source, command.namespace, applicant.identity
-                )
+            if source is None or command.takes_over:
+                source = sources[key] = applicant.source_of(command)
             _store(catalog, change, entry, source)
         catalog.applied.configured.append((author, command.source, change, entry))
     kinds = {change.kind for change in changes if change.action != "take"}
