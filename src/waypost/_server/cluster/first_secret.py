@@ -99,8 +99,8 @@ def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) 
         )
     elif fingerprint not in (keys.fingerprint, *keys.staged):
         raise Invalid(
-            f"{data_dir} belongs to a cluster whose secret does not match {option}. Omit that "
-            "option, or empty the directory if this node missed a rotation.",
+            f"{data_dir} belongs to a cluster whose secret does not match {option}. Restore the "
+            f"original secret, which this node has in {secret_path(data_dir)}, or omit {option}.",
             field="secret",
         )
 

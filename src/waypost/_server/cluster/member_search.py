@@ -93,7 +93,8 @@ class MemberSearch:
                 if is_foreign and not was_foreign:
                     log.warning(
                         "The node at %s is not part of the cluster in this node's data directory. "
-                        "Correct --cluster or --join, or empty the directory to join that node.",
+                        "Correct --cluster or --join, or restore the cluster secret on the node "
+                        "that has the wrong one.",
                         address,
                     )
                 was_foreign = is_foreign

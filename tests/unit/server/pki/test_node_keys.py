@@ -90,7 +90,7 @@ async def test_key_and_secret_are_stored_in_private_files(tmp_path: Path) -> Non
 async def test_directory_rejects_a_different_secret(tmp_path: Path) -> None:
     await keys_of(tmp_path, "a", generate_cluster_secret())
 
-    with pytest.raises(Invalid, match="secret does not match"):
+    with pytest.raises(Invalid, match=r"secret does not match --secret-file\. Restore the"):
         await keys_of(tmp_path, "a", generate_cluster_secret())
     assert NodeKeys(str(tmp_path / "b"), "b").present is None
 
