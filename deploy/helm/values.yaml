@@ -31,8 +31,7 @@ publicNames: []
 replicas: 3
 
 # The name of a Secret with the output of "waypost cluster secret" in the key "secret". By default,
-# the chart generates one. Set this if you use "helm template" or Argo CD, which would generate a
-# new secret each time.
+# "helm install" generates one. "helm template" and Argo CD require this setting.
 existingSecret: ""
 
 # Start the pods without their nodes, so that you can restore a backup or recover from quorum loss.
@@ -88,8 +87,8 @@ service:
   # The networks that may reach a LoadBalancer, such as [10.0.0.0/8].
   loadBalancerSourceRanges: []
 
-# The service account of the nodes, which needs no role. Agents, syncs and Jobs always get their own
-# accounts, because those decide their permissions.
+# The service account of the nodes. Agents, syncs and Jobs always get their own accounts, because
+# those decide their permissions.
 serviceAccount:
   create: true
   # The default is the name of the nodes, or "default" if create is false.

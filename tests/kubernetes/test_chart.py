@@ -1,6 +1,7 @@
 """Install, scale, upgrade and restore the Helm chart."""
 
 import json
+import re
 import shlex
 import subprocess
 from collections.abc import Callable
@@ -51,6 +52,10 @@ def node_uids(release: Release) -> set[str]:
     return {pod["metadata"]["uid"] for pod in release.pods("node").values()}
 
 
+def readiness(release: Release) -> list[bool]:
+    return list(map(is_ready, release.pods("node").values()))
+
+
 def restart_nodes(release: Release) -> None:
     release.namespace.run("kubectl delete pods -l app.kubernetes.io/component=node")
 
@@ -60,7 +65,7 @@ def wait_for_members(release: Release, count: int) -> None:
         status = json.loads(release.waypost("cluster status --json", check=False) or "{}")
         return sorted((member["name"], member["votes"]) for member in status.get("members", ()))
 
-    wait(lambda: list(map(is_ready, release.pods("node").values())) == [True] * count)
+    wait(lambda: readiness(release) == [True] * count)
     wait(lambda: members() == [(f"waypost-{n}", True) for n in range(count)])
 
 
@@ -83,6 +88,48 @@ def test_scaling_keeps_the_pods_and_the_data(release: Release) -> None:
     namespace.run("kubectl scale statefulset/waypost --replicas=4")
     wait_for_members(release, 4)
     assert "orders" in release.waypost("allow --list")
+
+
+def test_only_the_first_installation_sets_the_secret(release: Release) -> None:
+    namespace = release.namespace
+    release.upgrade("maintenance=true")
+    namespace.run("""kubectl patch secret/waypost --patch='{"stringData": {"secret": "new"}}'""")
+    rotated = namespace.get("secret/waypost")["data"]
+
+    release.upgrade("maintenance=true")
+    namespace.run("helm rollback waypost 1")
+    namespace.run("helm uninstall waypost")
+    release.upgrade("maintenance=true", waits=False)
+    assert namespace.get("secret/waypost")["data"] == rotated
+
+    for command in ("kubectl delete secret/waypost", "helm uninstall waypost"):
+        namespace.run(command)
+        with pytest.raises(AssertionError, match="Restore the Secret"):
+            release.upgrade("maintenance=true")
+
+
+def test_node_without_quorum_is_ready_only_if_most_pods_are_down(release: Release) -> None:
+    namespace = release.namespace
+    # A file on its volume keeps a pod from starting again.
+    hold = "name=hold", f"image={namespace.image}", f"command={{test,!,-e,{DATA}.held}}"
+    mount = "volumeMounts[0].name=data", "volumeMounts[0].mountPath=/var/lib/waypost"
+    namespace.run(f"kubectl label namespace {namespace.name} pod-security.kubernetes.io/enforce-")
+    release.upgrade(",".join(f"initContainers[0].{each}" for each in (*hold, *mount)))
+    server = re.sub("@.*#", "@waypost:8300#", release.allow("orders"))
+    release.waypost(f"register orders --port=80 --ttl=0 --server={server}")
+
+    release.waypost("cluster remove waypost-2")  # It keeps running, without a quorum.
+    wait(lambda: readiness(release) == [True, True, False])
+
+    for pod in ("waypost-1", "waypost-2"):
+        namespace.execute(pod, f"touch {DATA}.held")
+    restart_nodes(release)
+
+    wait(lambda: readiness(release) == [True, False, False])
+    wait(lambda: '"orders"' in release.waypost(f"resolve orders --server={server}", check=False))
+    assert namespace.get("pdb/waypost")["status"]["disruptionsAllowed"] == 0
+    probe = python(REQUEST, "GET", "http://127.0.0.1:8500/readyz", "", "")
+    assert "Error 503" in namespace.execute("waypost-0", f"! {probe} 2>&1")
 
 
 def test_maintenance_allows_restore_and_recovery(release: Release) -> None:

@@ -4,7 +4,7 @@
 {{- $etcd := .Values.etcd }}
 {{- $domain := include "waypost.memberDomain" . }}
 serviceAccountName: {{ include "waypost.nodeAccount" . | quote }}
-automountServiceAccountToken: true # The nodes fetch the keys for logins with this token.
+automountServiceAccountToken: true # For the readiness probe, and to fetch the keys for logins.
 containers:
   - name: waypost
     {{- if .Values.maintenance }}
@@ -48,7 +48,13 @@ containers:
     livenessProbe: {tcpSocket: {port: 8300}, timeoutSeconds: 5, failureThreshold: 6}
     # Cluster DNS caches a pod's old address for up to 30 s. The delay keeps an update or a drain
     # from stopping the next pod before all nodes and clients can reach this one.
-    readinessProbe: {httpGet: {path: /readyz, port: 8500}, initialDelaySeconds: 35, periodSeconds: 2}
+    readinessProbe:
+      initialDelaySeconds: 35
+      exec: {command: [python, -ISc, {{ .Files.Get "ready.py" | toJson }}, {{ quote $name }}]}
+      # Each probe starts Python, which is slow on a busy machine. An election fails one at most.
+      periodSeconds: 4
+      timeoutSeconds: 10
+      failureThreshold: 2
     {{- end }}
     volumeMounts:
       - {name: data, mountPath: /var/lib/waypost}
@@ -119,6 +125,21 @@ metadata: {{- include "waypost.metadata" (dict "root" . "name" $account "annotat
 {{- else if .Values.serviceAccount.annotations }}
 {{- fail "The chart cannot annotate a service account that it does not create. Remove serviceAccount.annotations." }}
 {{- end }}
+---
+# For the readiness probe.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- $metadata | nindent 2 }}
+rules:
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
+  - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- $metadata | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects:
+  - {kind: ServiceAccount, name: {{ quote $account }}, namespace: {{ quote .Release.Namespace }} }
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -28,6 +28,7 @@ def helm_template(
 ) -> subprocess.CompletedProcess[str]:
     command = [from_conda("helm", "kubernetes-helm"), "template", release, str(CHART)]
     command += ["--namespace=registry", "--set=image.repository=w", "--values=-", *options]
+    values = {"existingSecret": "own"} | values
     return subprocess.run(
         command, input=json.dumps(values), capture_output=True, text=True, check=False
     )
@@ -83,6 +84,10 @@ def test_every_setting_reaches_only_its_pods(section: str) -> None:
         assert {key for key in settings if f'"mark-{key}"' in json.dumps(pod)} == expected
 
 
+def test_rendering_twice_gives_the_same_objects() -> None:
+    assert render(ADD_ONS) == render(ADD_ONS)
+
+
 def test_section_overrides_inherited_settings() -> None:
     agents = {"securityContext": {"readOnlyRootFilesystem": False}, "tolerations": []}
     values = {"podSecurityContext": {"runAsUser": None}, "tolerations": [{"key": "pool"}]}
@@ -135,6 +140,7 @@ def test_common_settings_reach_every_object() -> None:
     [
         ("podAnotations.a=b", "podAnotations"),
         ("agents.tokenSecret=agents", "tokenSecret"),
+        ("existingSecret=", "would replace the cluster secret"),
         ("sync.replicas=2", "replicas"),
         ("jobs.extraArgs={-v}", "extraArgs"),
         ("resources.cpu=1", "cpu"),
@@ -168,8 +174,8 @@ def test_overridden_name_has_the_effect_of_a_release_name(
         monitor = {"serviceMonitor": {"enabled": True, "secret": "prometheus"}}
         result = helm_template(values | engine | ADD_ONS | monitor, release=release)
         assert result.returncode == 0, result.stderr
-        # The labels differ, and so do the random secret and the hash in the name of a Job.
-        varying = r'io/(name|instance)"?: ?"?[\w-]+|secret: \S{88}|-trust-[0-9a-f]{8}'
+        # The labels differ, and so does the hash in the name of a Job.
+        varying = r'io/(name|instance)"?: ?"?[\w-]+|-trust-[0-9a-f]{8}'
         return re.sub(varying, "", result.stdout)
 
     assert normalized(names, "prod") == normalized({}, expected)
