@@ -22,7 +22,12 @@ def trust() -> None:
 
 @trust.command(short_help="Add or change a trust rule.")
 @click.argument("name")
-@click.option("--issuer", required=True, metavar="URL", help="The required 'iss' claim.")
+@click.option(
+    "--issuer",
+    required=True,
+    metavar="URL",
+    help="The required 'iss' claim, or spiffe://TRUST_DOMAIN for JWT-SVIDs without that claim.",
+)
 @click.option("--audience", required=True, metavar="TEXT", help="The required 'aud' claim.")
 @click.option(
     "--claim",

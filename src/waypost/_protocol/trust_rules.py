@@ -6,7 +6,7 @@ one name share that identity.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -61,6 +61,7 @@ _OWNER_CLAIMS: Final = {
 }
 """The public issuers, each with the claims whose value starts with a repository's owner."""
 _RULE_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
+_TRUST_DOMAIN: Final = re.compile(r"spiffe://[^/]+")
 
 
 class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -128,6 +129,15 @@ class Mismatch(NamedTuple):
 
     unmet: list[tuple[str, str]]
     """The name and the glob of each required claim that does not match."""
+
+
+def claimed_issuer(payload: Mapping[str, object]) -> object:
+    """Return the claim 'iss' of a JWT, or else the trust domain of its SPIFFE ID, if it has one.
+
+    SPIFFE does not require the claim, because the subject's trust domain selects the keys.
+    """
+    domain = _TRUST_DOMAIN.match(str(payload.get("sub")))
+    return payload.get("iss", domain[0] if domain else None)
 
 
 def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:

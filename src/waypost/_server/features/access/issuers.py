@@ -17,7 +17,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.trust_rules import TrustRule, claimed_issuer
 from waypost._server.features.access.key_documents import FETCH_S, read_key_set
 from waypost._server.features.access.refusal_reasons import InvalidClaim, quoted
 from waypost._server.features.access.signature_checks import InTurn, at_once
@@ -46,6 +46,8 @@ _RSA_EXPONENT_MAX: Final = 2**32
 """The largest RSA keys, which bound the time for a check. Issuers use 4,096 bits and 65,537."""
 _PUBLIC_FIELDS: Final = ("kty", "kid", "use", "alg", "crv", "x", "y", "n", "e")
 """The fields of a key that are read. The library would take long to validate a private key."""
+_KEY_USES: Final = (None, "sig", "jwt-svid")
+"""The uses of a key that signs JWTs. The "x509-svid" keys of a SPIFFE bundle sign certificates."""
 _FAILURE_CHARS_MAX: Final = 300
 """The maximum length of the reason for a failed fetch, which can quote the issuer's response."""
 
@@ -157,15 +159,16 @@ class Issuer:
             keys = [key for key in self._keys if key_id is None or key.jwk.key_id in (key_id, None)]
             for key in keys[:_KEYS_MAX]:
                 with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
-                    jwt.decode(
+                    payload = jwt.decode(
                         text,
                         key.jwk.key,
                         algorithms=key.algorithms,
-                        issuer=rule.issuer,
                         audience=rule.audience,
                         leeway=rule.leeway_ms / 1000,
-                        options={"require": ["exp", "iss", "aud", "sub"]},
+                        options={"require": ["exp", "aud", "sub"]},
                     )
+                    if claimed_issuer(payload) != rule.issuer:
+                        raise jwt.InvalidIssuerError("Invalid issuer")
                     return key.fingerprint
         except jwt.ExpiredSignatureError:
             raise TokenExpired(
@@ -227,7 +230,7 @@ def _key_of(entry: Any) -> _Key | None:
         jwk = jwt.PyJWK({name: entry[name] for name in _PUBLIC_FIELDS if name in entry})
     except (jwt.PyJWTError, KeyError, TypeError, ValueError):
         return None  # RFC 7517 says to ignore unsupported keys.
-    if jwk.algorithm_name not in ALGORITHMS or jwk.public_key_use not in (None, "sig"):
+    if jwk.algorithm_name not in ALGORITHMS or jwk.public_key_use not in _KEY_USES:
         return None
     if isinstance(key := jwk.key, RSAPublicKey) and (
         key.key_size > _RSA_BITS_MAX or key.public_numbers().e > _RSA_EXPONENT_MAX

@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from waypost._protocol.claims import select_claims
 from waypost._protocol.credentials import validate_jwt_size
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.trust_rules import Match, TrustRule, match_claims, oldest_first
+from waypost._protocol.trust_rules import (
+    Match,
+    TrustRule,
+    claimed_issuer,
+    match_claims,
+    oldest_first,
+)
 from waypost._server.features.access.refusal_reasons import (
     InvalidClaim,
     NearMiss,
@@ -92,7 +98,7 @@ class TrustedIssuers:
             login = _Login(text, await self._payload_of(text, sender), sender, in_turn)
             candidates, misses = list[Candidate](), list[NearMiss]()
             for rule in oldest_first(self._node.catalog.identities.rules.values()):
-                if login.payload.get("iss") != rule.issuer:
+                if claimed_issuer(login.payload) != rule.issuer:
                     continue
                 await pause()
                 claims = select_claims(login.payload, ["sub", *dict(rule.globs)])
@@ -123,7 +129,9 @@ class TrustedIssuers:
             validate_jwt_size(text)
             payload, candidates = unverified_claims(text), list[Candidate]()
             for rule in oldest_first(self._node.catalog.identities.rules.values()):
-                if payload.get("iss") != rule.issuer or not _has_audience(payload, rule.audience):
+                if claimed_issuer(payload) != rule.issuer or not _has_audience(
+                    payload, rule.audience
+                ):
                     continue
                 await pause(Priority.INPUT)
                 match = match_claims(rule, select_claims(payload, ["sub", *dict(rule.globs)]))
@@ -157,13 +165,13 @@ class TrustedIssuers:
 
     async def _no_rule(self, login: _Login, miss: NearMiss | None) -> Unauthenticated:
         """Log why the claims of a JWT match no rule, and return the error for its client."""
-        issuer, subject = (quoted(login.payload.get(claim)) for claim in ("iss", "sub"))
+        issuer, subject = quoted(claimed_issuer(login.payload)), quoted(login.payload["sub"])
         message = (
             f"No trust rule matches the JWT of the issuer {issuer} for the subject {subject}. Ask "
             "an admin to check the node's log."
         )
         if miss is None:
-            self._log.write(login.sender, f"Its claim 'iss' is {issuer}, which no trust rule has.")
+            self._log.write(login.sender, f"Its issuer is {issuer}, which no trust rule has.")
         elif await login.in_turn(partial(self._issuer_of(miss.rule).knows, login.text, miss.rule)):
             self._log.write(login.sender, miss.for_log(), miss.rule.name)
             message = miss.for_client()

@@ -162,6 +162,22 @@ async def test_advice_about_a_token_fits_a_workload(node: Server, rule: TrustRul
     assert "'waypost revoke orders@prod'" in _exposure(issued.identity, "127.0.0.9")
 
 
+async def test_spiffe_bundle_admits_only_svids_of_its_domain(node: Server, rule: TrustRule) -> None:
+    keys = [
+        json.loads(ECAlgorithm.to_jwk(key.public_key())) | {"use": use}
+        for key, use in ((OTHER_KEY, "x509-svid"), (KEY, "jwt-svid"))
+    ]
+    Path(rule.jwks_file).write_text(json.dumps({"keys": keys, "spiffe_sequence": 1}))
+    rule = replace(rule, issuer="spiffe://shop", claims="spiffe://{any}/{name}")
+    await administer(node, "trust", rule=rule)
+    svid = partial(signed, iss=None, sub="spiffe://shop/orders")
+
+    assert (await log_in(node, svid())).identity == "orders@prod"
+    for text in svid(OTHER_KEY), svid(sub="spiffe://shop.other/orders"), svid(iss="other"):
+        with pytest.raises(Unauthenticated):
+            await node.features.workload_logins.issuers.verify(text, "sender")
+
+
 async def test_invalid_jwts_are_refused(node: Server, rule: TrustRule, tmp_path: Path) -> None:
     await administer(node, "trust", rule=rule)
     for text in (
@@ -170,6 +186,7 @@ async def test_invalid_jwts_are_refused(node: Server, rule: TrustRule, tmp_path:
         signed(nbf=time.time() + 600),
         signed(aud="vault"),
         signed(aud=None),
+        signed(iss=None),
         signed(iss=RULE.issuer[:-1]),
         signed(sub="shop:*"),
         signed(None, "none"),
