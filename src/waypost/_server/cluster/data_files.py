@@ -8,7 +8,9 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from fnmatch import fnmatch
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +18,7 @@ from waypost._consensus.storage.disk import LOCK_NAME
 from waypost._server.cluster.directory_identity import IDENTITY, unreadable_identity
 from waypost._server.pki.node_keys import KEYS
 from waypost._server.registry.audit.trail import FOLDER as AUDIT
-from waypost.errors import CorruptData
+from waypost.errors import CorruptData, Invalid
 
 _DATA: Final = ("wal-*.log", "snap-*.snap")
 _FILES: Final = (*_DATA, "wal-*.tmp", "snap-*.tmp", "newest-wal-*", f"{IDENTITY}*", LOCK_NAME)
@@ -25,15 +27,20 @@ _FOLDER_FILES: Final = {
     AUDIT: ("*.jsonl",),
     f"{AUDIT}/access": ("*.jsonl",),
 }
+_SEARCHED_MAX: Final = 10_000
+"""The number of files searched for another registry, so that a large tree cannot delay a start."""
 
 
 def check_data_files(data_dir: str) -> None:
-    """Check that the files of an existing data directory can be opened.
+    """Check that the files of a data directory can be opened, or that it may be created.
 
     Raises:
         CorruptData: A file has the wrong type or permissions, or the identity file is missing.
+        Invalid: The directory is new, and is inside or around another data directory.
     """
     root = Path(data_dir)
+    if not os.path.lexists(root / IDENTITY):
+        check_not_nested(root)
     if not root.is_dir():
         return
     _check(root, root, is_folder=True)
@@ -46,6 +53,40 @@ def check_data_files(data_dir: str) -> None:
                 _check(root, path, is_folder=False)
     if any(_matching(root, _DATA)) and not (root / IDENTITY).exists():
         raise unreadable_identity(data_dir, "it is missing")
+
+
+def check_not_nested(new: Path) -> None:
+    """Raise ``Invalid`` if a new data directory would be inside or around an existing one.
+
+    Such a path is usually meant to be the existing one, whose clients would find an empty registry.
+    """
+    root = Path(os.path.realpath(new))
+    for other in (*root.parents, *islice(_descendants(root), _SEARCHED_MAX)):
+        if _is_data_dir(other):
+            raise Invalid(
+                f"Cannot create a registry in {new}, because {other} already holds the data of "
+                f"one. Use {other} to keep that registry, or choose a directory that is neither "
+                "inside nor around it.",
+                field="data directory",
+            )
+
+
+def _descendants(root: Path) -> Iterator[Path]:
+    """Yield the paths below a directory, nearest first."""
+    folders = [root]
+    for folder in folders:
+        with suppress(OSError):  # A volume's lost+found is not readable.
+            for path in folder.iterdir():
+                yield path
+                if not path.is_symlink() and path.is_dir():
+                    folders.append(path)
+
+
+def _is_data_dir(path: Path) -> bool:
+    with suppress(OSError):
+        # Other programs also name a file identity.json.
+        return (path / IDENTITY).exists() and any(_matching(path, (*_DATA, LOCK_NAME)))
+    return False
 
 
 def _matching(folder: Path, patterns: tuple[str, ...]) -> Iterator[Path]:

@@ -24,6 +24,7 @@ from waypost._protocol.member_names import validate_member_name
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.trust import Trust
+from waypost._server.cluster.data_files import check_not_nested
 from waypost._server.cluster.directory_identity import (
     DirectoryIdentity,
     generate_nid,
@@ -72,8 +73,8 @@ def restore(
         A summary of the new directory.
 
     Raises:
-        Invalid: The name is malformed, the directory is not empty or is a mount point, or the
-            file does not exist.
+        Invalid: The name is malformed, the file does not exist, or the directory is not empty, is
+            a mount point or is inside another data directory.
         CorruptData: The snapshot file is damaged.
     """
     validate_member_name(name)
@@ -83,6 +84,7 @@ def restore(
             "is overwritten.",
             field="data directory",
         )
+    check_not_nested(data_dir)
     if os.path.ismount(data_dir):
         raise Invalid(
             f"The data directory {data_dir} is a mount point, so it cannot be replaced atomically. "

@@ -12,13 +12,14 @@ import pytest
 from waypost._protocol.commands import PutKey
 from waypost._server.app import Server
 from waypost._server.cluster.data_files import check_data_files
+from waypost._server.cluster.restore import restore
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.operations.writer import write_for
-from waypost.errors import CorruptData
+from waypost.errors import CorruptData, Invalid
 
 LINES = b'{"time":"2026-01-01T00:00:00.000Z","revision":1}\n' * 2
 FIRST = f"{1:020}.jsonl"
@@ -185,3 +186,27 @@ def test_inaccessible_file_is_named(
 
     with pytest.raises(CorruptData, match=f"chmod .00 {path}"):
         check_data_files(str(data_dir))
+
+
+@pytest.mark.parametrize("new", [".", "lib", "lib/old/data", "lib/old/a/b", "link/data"])
+async def test_no_registry_is_created_inside_or_around_another(
+    new: str, original: Path, tmp_path: Path
+) -> None:
+    old = shutil.copytree(original, tmp_path / "lib/old")
+    (tmp_path / "link").symlink_to(old / "keys")
+    before = set(tmp_path.rglob("*"))
+
+    with pytest.raises(Invalid, match="old already holds"):
+        await server_on(tmp_path / new).start()
+    with pytest.raises(Invalid, match=r"old already holds|not empty"):
+        restore(next(old.glob("*.snap")), tmp_path / new, name="a")
+
+    assert set(tmp_path.rglob("*")) == before
+
+
+def test_only_new_nested_directories_are_refused(original: Path, data_dir: Path) -> None:
+    shutil.copytree(original, data_dir / "copy")
+    (data_dir.parent / "identity.json").write_text("of another program")
+
+    for path in data_dir, data_dir / "copy", data_dir.with_name("data.new"):
+        check_data_files(str(path))
