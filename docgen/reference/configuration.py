@@ -89,7 +89,7 @@ CONNECTION_STRINGS = {
     "static:orders=127.0.0.1:8001": "Fixed instances, for a Python client without a registry.",
 }
 FILE_EXAMPLE = """\
-data-dir = "/var/lib/waypost"
+data-dir = "/var/lib/waypost/data"
 host = "0.0.0.0"
 public-name = ["registry.example.com", "waypost.prod"]
 limit = {instances = 50000}

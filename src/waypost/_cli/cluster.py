@@ -132,7 +132,7 @@ def invite(name: str, file: Path | None, server: str) -> int | None:
         connection_string = connection_string_for(invite, server, state)
         if file is None and output.is_for_people():
             echo(
-                f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost "
+                f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost/data "
                 f"--host NODE_ADDRESS --join '{connection_string}'"
             )
         else:

@@ -32,13 +32,14 @@ def test_examples_import_nothing_from_waypost() -> None:
 def test_production_commands_match_the_tested_guides() -> None:
     def commands(text: str) -> set[str]:
         lines = re.findall(r"^(?:\$ )?(waypost [^#\n]*)", text, re.MULTILINE)
-        return {re.sub(r"--data-dir \S+", "--data-dir DIR", line).strip() for line in lines}
+        return {line.strip() for line in lines}
 
     _, production = README.split("## Run it in production")
     guides = "".join(page.read_text() for page in (ROOT / "docs/how-to").glob("*.md"))
 
     assert commands(production)
     assert commands(production) - commands(guides) == set()
+    assert commands(production) <= commands((ROOT / "README.zh.md").read_text())
 
 
 def test_figures_match_the_benchmark_results() -> None:

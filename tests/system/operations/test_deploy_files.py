@@ -53,8 +53,9 @@ def test_options_override_environment_overrides_file(
 ) -> None:
     more = (
         'insecure = false\nlearner = true\nverbose = 2\nwithout = ["dns"]\nlimit = {watches = 7}\n'
+        'secret-file = "secret"\n[cluster]\nb = "10.0.0.2:8300"\n'
     )
-    (file := tmp_path / "waypost.toml").write_text(more + (DEPLOY / "waypost.toml").read_text())
+    (file := tmp_path / "waypost.toml").write_text((DEPLOY / "waypost.toml").read_text() + more)
     monkeypatch.chdir(tmp_path)
     for name, value in {
         "SERVE_NAME": "b",

@@ -16,14 +16,13 @@ import ssl
 import subprocess
 import sys
 import time
-import tomllib
 from collections.abc import Callable
 from http.client import HTTPSConnection
 from pathlib import Path
 
 from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
-from tests.system.procedures.guides import DATA_DIR, GuideMachines, blocks, commands
+from tests.system.procedures.guides import GuideMachines, blocks, commands
 
 Procedure = Callable[[GuideMachines], None]
 SCENARIOS: dict[str, list[Procedure]] = {
@@ -100,9 +99,9 @@ def recover(m: GuideMachines, survivor: str) -> None:
 # A cluster that was started with invites
 
 
-@procedure("interactive", "Start a cluster with invites")
+@procedure("interactive", "Start a cluster")
 def start_interactively(m: GuideMachines) -> None:
-    first, other = commands("Start a cluster with invites")
+    first, other, *_ = commands("Start a cluster")
     m.started_with["a"] = m.arguments("a", first)
     terminal = m.terminal("a", *m.started_with["a"])
     terminal.wait_for_stdout("Press Ctrl-C to stop.")
@@ -186,7 +185,7 @@ def recover_from_one_disk(m: GuideMachines) -> None:
 @procedure("interactive", "Back up", "Restore")
 def back_up_and_restore(m: GuideMachines) -> None:
     save, inspect, download = commands("Back up")
-    first, _ = commands("Start a cluster with invites")
+    first, *_ = commands("Start a cluster")
     m.admin = m.call("a", "allow", "bob", "--admin").out.strip()
     m.run("b", save)
     m.run("a", inspect)
@@ -207,9 +206,10 @@ def back_up_and_restore(m: GuideMachines) -> None:
 # A cluster that was started with --cluster
 
 
-@procedure("scripted", "Start a cluster")
+@procedure("scripted", "Start nodes from a script")
 def start_from_script(m: GuideMachines) -> None:
-    secret, serve, members, status = commands("Start a cluster")
+    secret, serve = commands("Start nodes from a script")
+    *_, members, status = commands("Start a cluster")
     m.run("a", secret)
     for name in "abc":
         m.serve(name, serve)
@@ -432,7 +432,7 @@ def rotate_secret_and_replace_under_another_name(m: GuideMachines) -> None:
 
 @procedure("upkeep", "Secure a running registry")
 def secure_open_cluster(m: GuideMachines) -> None:
-    _, serve, *_ = commands("Start a cluster")
+    _, serve = commands("Start nodes from a script")
     secure, allow, enforce = commands("Secure a running registry")
     for name in "abc":
         arguments = m.arguments(name, serve, "--name", name, "--insecure")
@@ -481,28 +481,6 @@ def restore_with_the_usual_commands(m: GuideMachines) -> None:
     m.run("a", splits)
     assert "The other nodes join" in m.log("a")
     assert "--cluster lists" not in m.log("b") + m.log("c")
-
-
-@procedure("upkeep", "Run under systemd", "Schedule backups")
-def run_command_of_systemd_unit(m: GuideMachines) -> None:
-    config = (ROOT / "deploy/waypost.toml").read_text()
-    assert tomllib.loads(blocks("Run under systemd", "toml")) == tomllib.loads(config)
-    assert all((ROOT / f).exists() for f in re.findall(r"deploy/\S+", blocks("Run under systemd")))
-    config = config.replace("10.0.0.", "10.77.0.").replace("/etc/waypost/secret", "waypost.secret")
-    Path("unit.toml").write_text(config)
-    m.kill("a")
-    subprocess.run(["mount", "-t", "tmpfs", "none", "/var/lib"], check=True)
-    Path(DATA_DIR).parent.mkdir()
-    subprocess.run(["mv", "a", DATA_DIR], check=True)
-    m.started_with["a"] = ["serve", "--config", "unit.toml"]
-    m.start("a")
-    m.require_intact()
-    poll_until(lambda: any(Path("/var/lib/waypost/backups").glob("*.snap")), "a backup exists")
-
-    # The unit's node runs as another user, so root has no link to its data directory.
-    network = m.network.namespace("a").stat().st_ino
-    Path(f"/tmp/waypost-{os.geteuid()}/{network}-{m.hosts['a']}").unlink()
-    assert m.run("a", "waypost status").json["node"] == "a"
 
 
 # Remedies of the runbook that need a cluster of their own, because they take long

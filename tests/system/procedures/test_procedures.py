@@ -31,6 +31,8 @@ ELSEWHERE = {
     "Loggers": "tests/unit/test_loggers.py",
     "Read the health signals": "tests/system/operations/test_alerts.py",
     "Roll back": "tests/system/processes/test_upgrade.py",
+    "Run under systemd": "tests/system/procedures/installation.py",
+    "Schedule backups": "tests/system/procedures/installation.py",
     "Slow disks, links and DNS": "tests/unit/consensus/core/test_slow_disks.py",
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
 }
@@ -64,6 +66,10 @@ def test_guide_works_on_one_machine(page: str, tmp_path: Path) -> None:
     assert result.code == 0
     *_, resolved = (line for line in result.out.splitlines() if '"instances":[' in line)
     assert {each["id"] for each in json.loads(resolved)["instances"]} == TRIALS[page]
+
+
+def test_cluster_of_the_readme_keeps_its_data_under_the_unit(tmp_path: Path) -> None:
+    assert run_in_namespace("tests.system.procedures.installation", tmp_path).code == 0
 
 
 def test_every_section_of_the_guides_has_a_test() -> None:
