@@ -359,7 +359,7 @@ async def test_full_disk_still_removes_crashed_providers(restarts: bool) -> None
     session = harness.node.catalog.sessions.find("crashes")
     assert session is not None
     refused, *others = await asyncio.gather(
-        harness.register(1),
+        harness.registry.write([PutKey("k", b"")]),
         harness.registry.write([Expire("crashes", session.attachment, "lease expired")]),
         harness.registry.write([Attach("stays", "a", 60_000, 1_000)]),
         return_exceptions=True,
@@ -411,8 +411,6 @@ async def test_full_disk_lets_a_restarted_agent_resume_its_session() -> None:
     await fill_disk(harness)
 
     assert await machines.join(AgentReport("m1", "127.0.0.1", key=b"new", run="new"))
-    with pytest.raises(ReadOnly):
-        await machines.join(AgentReport("m2", "127.0.0.2"))
     await harness.node.stop()
 
 

@@ -109,7 +109,7 @@ async def test_each_registration_is_authorized_again_after_a_change_of_the_ident
 
 async def test_full_disk_refuses_each_registration(server: LocalServer) -> None:
     pay = await tenant(server, "pay")
-    server.node.writes.reserve = Reserve(lambda _: True)
+    server.node.writes.reserve = Reserve(lambda _: False)
 
     kinds = await kinds_of([register(server, pay, "pay", number) for number in range(3)])
 

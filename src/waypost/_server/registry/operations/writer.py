@@ -157,7 +157,7 @@ class _Combined:
 
     def failed(self, request_id: int, error: WaypostError) -> None:
         self._end()
-        # A full disk accepts some members on their own, such as a restarted agent's node.
+        # A full disk accepts some members on their own, such as a registration beside a removal.
         if not isinstance(error, ReadOnly) or len(self.members) == 1:
             self._node.awaited.failed(request_id, error)
         elif self._node.awaited.forget(request_id):

@@ -2,8 +2,10 @@
 
 A disk counts as full when the next log segment cannot be allocated. At that point, up to half of
 the current segment is still free. This reserve is spent only on writes that keep the registered
-instances accurate, so that consumers do not keep calling a provider that has crashed or left. These
-writes go through the log as usual, so every API and every watch sees them.
+instances accurate. These writes go through the log as usual, so every API and watch sees them.
+
+The reserve must not end between the removal of a restarting provider and its return. Removals
+therefore stop first, and the instances that are registered last stay in use, like a fixed list.
 
 Many of these writes can be repeated at will, so each tenant has two budgets: one for the writes of
 its clients, and one for the writes that nodes make about its sessions and checks. A budget may
@@ -13,41 +15,50 @@ of its tenant's part to the other subjects.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
 from waypost._protocol import commands
-from waypost._protocol.health_checks import ALIVE, agent_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION
+from waypost._server.catalog.tables.sessions import held_by
 from waypost._server.registry.writes.errors import refusal
 from waypost._server.registry.writes.forwarding import RemoteOwner
 from waypost._server.registry.writes.replica import Item, Proposal, Replica
 from waypost._server.tenants import tenant_of
+from waypost.model import is_resolvable
 
-_ESSENTIAL: Final = (
-    commands.ActFor,
-    commands.CloseLockSession,
+_REMOVING: Final = (
     commands.Deregister,
     commands.Detach,
     commands.DropNode,
+    commands.Expire,
+    commands.ReapCheck,
+    commands.RemoveMachine,
+    commands.Suspect,
+    commands.Sweep,
+)
+_ESSENTIAL: Final = (
+    *_REMOVING,
+    commands.ActFor,
+    commands.Attach,
+    commands.CloseLockSession,
+    commands.DropCheck,
     commands.DropTrustRule,
     commands.EndLogin,
-    commands.Expire,
     commands.ExpireCredentials,
     commands.LogIn,
     commands.LogOut,
     commands.MarkRestored,
+    commands.Override,
     commands.PurgeRevoked,
-    commands.ReapCheck,
-    commands.RemoveMachine,
+    commands.PutCheck,
+    commands.PutNode,
+    commands.Register,
+    commands.RegisterChecked,
     commands.ReportCheck,
     commands.RevokeIdentity,
     commands.SetHealth,
-    commands.Suspect,
-    commands.Sweep,
 )
 _EVICTING: Final = (
     commands.Expire,
@@ -57,6 +68,7 @@ _EVICTING: Final = (
     commands.Suspect,
     commands.Sweep,
 )
+_USABLE: Final = ("passing", "warning")
 ENTRY_BYTES: Final = 1_536
 """The space that an entry needs in addition to its writes.
 
@@ -64,6 +76,16 @@ The entry, its commit record and the mark of its sync each fill up a sector of 5
 """
 WRITE_BYTES: Final = 32
 """The space for the sequence number and the headers of one write."""
+_REMOVAL_FACTOR: Final = 8
+"""A removal requires this many times the spending of its budget to be free.
+
+Removals then end at a ninth of the reserve, which leaves twice as much for the returns.
+"""
+_RETURNS_BYTES: Final = 256 << 10
+"""The space that removals always leave, because a new leader does not know the earlier spending.
+
+A tenant's part of it is enough for about 50 writes.
+"""
 
 _Budget = tuple[str, bool]
 """An identity or a tenant, and whether its clients sent the write rather than a node."""
@@ -115,10 +137,13 @@ class Reserve:
         write that did not fit in the previous entry has already been charged for its own size.
         """
         part, write, _, _, origin, protocol = item
-        if not all(_is_essential(command, catalog) for command in write):
+        if not all(map(_is_essential, write)):
             return False
         first = write[0] if write else None
         identity = _identity_behind(first, catalog)
+        may_remove = is_carried_over or self._has_room_for_returns(identity)
+        if not may_remove and _is_removal(write, catalog):
+            return False
         if not identity and isinstance(first, _EVICTING):
             return True
         is_sent = bool(protocol) or isinstance(first, commands.ActFor)
@@ -135,24 +160,64 @@ class Reserve:
         charged.update(spent)
         return True
 
+    def _has_room_for_returns(self, identity: str) -> bool:
+        # A return may need both budgets: the client registers, and a node reports the check.
+        names = {identity, tenant_of(identity)}
+        spent = max(sum(self._spent[name, is_sent] for name in names) for is_sent in (False, True))
+        return self._has_room(_REMOVAL_FACTOR * spent + _RETURNS_BYTES)
 
-def _is_essential(command: commands.Command, catalog: Catalog) -> bool:
-    # A provider that reconnects or an agent that restarts must resume its session, or it expires.
+
+def _is_essential(command: commands.Command) -> bool:
+    if isinstance(command, commands.Transact):
+        return not any(isinstance(each, commands.KeyOperation) for each in command.operations)
+    return isinstance(command, _ESSENTIAL)
+
+
+def _is_removal(write: Sequence[commands.Command], catalog: Catalog) -> bool:
+    """Return True if a write may end the use of an instance without registering a replacement."""
+    plain = [
+        each.register if isinstance(each, commands.RegisterChecked) else each for each in write
+    ]
+    registered = {each.instance.service for each in plain if isinstance(each, commands.Register)}
+    return any(
+        _ends_use(each, catalog) and getattr(each, "service", "") not in registered
+        for each in plain
+    )
+
+
+def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) -> bool:
     match command:
-        case commands.Attach():
-            return bool(catalog.sessions.find(command.session))
-        case commands.PutCheck(node=name, check=check) if check.id == ALIVE:
-            return agent_session(catalog.checks.of_node(name)) is not None
-        case commands.PutNode(entry) if before := catalog.nodes.entries.get(entry.name):
-            return replace(before, id=entry.id, revision=entry.revision) == entry
+        case commands.Register(instance, health=health) if health not in _USABLE:
+            return _is_usable(instance.service, instance.id, catalog)
+        # A drained instance must be able to leave, or its next registration would stay drained.
+        case commands.Deregister():
+            return _is_usable(command.service, command.id, catalog)
+        case commands.Detach() | commands.Expire():
+            session = catalog.sessions.find(command.session)
+            return bool(session and any(map(is_resolvable, held_by(session, catalog.services))))
+        case commands.SetHealth():
+            return command.health not in _USABLE
+        case commands.PutCheck() | commands.ReportCheck():
+            return command.status == "critical"
+        case commands.Override():
+            return command.values.enabled is False or command.values.weight == 0
+        case commands.Transact():
+            return any(_ends_use(each, catalog) for each in command.operations)
+        case commands.OnNode() | commands.OnService():
+            return command.verb == "delete"
         case _:
-            return isinstance(command, _ESSENTIAL)
+            return isinstance(command, _REMOVING)
+
+
+def _is_usable(name: str, instance_id: str, catalog: Catalog) -> bool:
+    record = (catalog.service(name) or {}).get(instance_id)
+    return record is not None and is_resolvable(record)
 
 
 def _identity_behind(command: commands.Command | None, catalog: Catalog) -> str:
     """Return the identity that sent a write or owns its subject, or "" if there is none."""
     match command:
-        case commands.ActFor():
+        case commands.ActFor() | commands.LogIn():
             return command.name
         case commands.Expire() | commands.Suspect():
             return catalog.owners.owner_of((SESSION, command.session))
