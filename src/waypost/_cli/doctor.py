@@ -18,8 +18,10 @@ import click
 import msgspec
 
 from waypost._cli import exits, output
+from waypost._cli.bundle import write_bundle
 from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option, with_secret
 from waypost._cli.port_holder import bind_error, find_holder
+from waypost._cli.secret_output import require_writable
 from waypost._cli.terminal import sentence
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.extras import require_server
@@ -138,6 +140,16 @@ class Finding(msgspec.Struct, frozen=True):
 @click.option("--port", default=8300, show_default=True, help="The native protocol port to check.")
 @click.option("--http-port", default=8500, show_default=True, help="The HTTP port to check.")
 @click.option("--dns-port", default=8600, show_default=True, help="The DNS port to check.")
+@click.option(
+    "--bundle",
+    is_flag=False,
+    flag_value="waypost-bundle.json",
+    type=click.Path(dir_okay=False, readable=False, path_type=Path),
+    callback=require_writable,
+    metavar="[FILE]",
+    help="Instead of checking, write the state of all nodes to FILE (waypost-bundle.json) for a "
+    "bug report. The file contains no secrets. Requires an admin.",
+)
 @json_option
 def doctor(
     data_dir: Path | None,
@@ -146,6 +158,7 @@ def doctor(
     port: int,
     http_port: int,
     dns_port: int,
+    bundle: Path | None,
 ) -> int:
     """Check this machine, a data directory and a cluster, and suggest fixes for any problems.
 
@@ -154,11 +167,6 @@ def doctor(
     """
     if data_dir is not None:
         require_server()
-    ports = {"native port": port, "HTTP port": http_port, "DNS port": dns_port}
-    found = [*check_clock(), check_files()]
-    found += [check_port(name, number, port) for name, number in ports.items()]
-    if data_dir is not None:
-        found += [*check_disk(data_dir), check_data(data_dir)]
     registry = _registry(data_dir)
     if members is not None and {"@", "#"} & set(members):
         registry, members = parse_connection_string(members), None
@@ -168,6 +176,14 @@ def doctor(
         members = members or SERVER_DEFAULT
         addresses = ",".join(map(str, parse_members(members).values()))
         registry = parse_connection_string(with_secret(addresses, secret_file))
+    if bundle is not None:
+        write_bundle(bundle, parse_members(members or SERVER_DEFAULT).values(), registry)
+        return exits.OK
+    ports = {"native port": port, "HTTP port": http_port, "DNS port": dns_port}
+    found = [*check_clock(), check_files()]
+    found += [check_port(name, number, port) for name, number in ports.items()]
+    if data_dir is not None:
+        found += [*check_disk(data_dir), check_data(data_dir)]
     if members is not None:
         found += asyncio.run(check_members(parse_members(members), registry))
     else:

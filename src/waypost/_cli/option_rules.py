@@ -65,6 +65,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--engine=etcd", "--etcd"),
         Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),
     ),
+    "doctor": (Excludes("--bundle", "--port --http-port --dns-port"),),
     "export": (Excludes("--schema", "--namespace --server --data-dir --secret-file"),),
     "register": (
         Needs("--check-interval --check-timeout", "--check"),

@@ -24,13 +24,15 @@ def output_option(command: _F) -> _F:
         "--output",
         "file",
         type=click.Path(dir_okay=False, readable=False, path_type=Path),
-        callback=_writable,
+        callback=require_writable,
         metavar="FILE",
         help="Write the result to FILE, which only you can read, instead of printing it.",
     )(command)
 
 
-def _writable(_context: click.Context, _option: click.Parameter, file: Path | None) -> Path | None:
+def require_writable(
+    _context: click.Context, _option: click.Parameter, file: Path | None
+) -> Path | None:
     """Test the path before the command runs, because a token that is not saved is lost."""
     if file is None:
         return None

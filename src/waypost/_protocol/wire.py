@@ -424,6 +424,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "expected",
         "lanes",
         "service",
+        "bundle",
     ]
     service: ServiceName = ""
     id: InstanceId = ""

@@ -119,6 +119,7 @@ def build_features(
     registry: NodeRegistry,
     dialer: Dialer,
     backup_schedule: Callable[[], BackupSchedule] | None,
+    config: ServerConfig | None = None,
 ) -> Features:
     """Construct all features of a started node. No other code constructs a feature.
 
@@ -126,6 +127,7 @@ def build_features(
         registry: The node's basic operations.
         dialer: Opens the connections of health checks and webhooks.
         backup_schedule: Returns the state of the scheduled backups. None if there are none.
+        config: The settings that a bundle shows.
 
     Returns:
         The features. Health checks run once ``check_runner`` has been started.
@@ -163,6 +165,7 @@ def build_features(
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(
         registry=registry,
+        config=config,
         checks=checks,
         check_runner=check_runner,
         agents=AgentOperations(registry, checks),
@@ -361,7 +364,7 @@ class Server:
         if config.backup_dir is not None:
             backups = ScheduledBackups(registry, config.backup_dir, config.backup_every_s)
         schedule = None if backups is None else backups.schedule
-        self.features = features = build_features(registry, dialer, schedule)
+        self.features = features = build_features(registry, dialer, schedule, config)
         agent_apis = AgentListeners(self._listeners, self.addresses)
         self.native = NativeServer(self.node, features, agent_apis, config.host, config.native_port)
         self._context = ListenerContext(

@@ -66,7 +66,7 @@ snapshot restore: --name --revoke-all
 snapshot save: --http --stale
 sync: --from --to --both --service --hold --dry-run --from-token-file --to-token-file --from-ca
     --to-ca --ready-file --verbose
-doctor: --cluster --port --http-port --dns-port
+doctor: --bundle --cluster --port --http-port --dns-port
 bench pick: --instances --policy --seconds
 bench renew: --connections --window --seconds
 bench resolve: --linearizable --connections --window --seconds

@@ -28,6 +28,8 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     """The registry and the features on top of it. ``app.build_features`` creates this object."""
 
     registry: NodeRegistry
+    config: msgspec.Struct | None
+    """The server's settings, for a bundle. Their type belongs to a higher layer."""
 
     checks: CheckOperations
     check_runner: CheckRunner

@@ -12,9 +12,12 @@ problems that they derive from the catalog.
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
+
+import msgspec
 
 from waypost._protocol.problems import NodeProblem
 
@@ -36,7 +39,17 @@ STARTING_NS: Final = 3_000_000_000
 """How long a node waits before it logs problems, because its peers may still be starting too."""
 NAMES_MAX: Final = 5
 """The maximum number of names in a message, which keeps the message on a few lines."""
+RECENT_MAX: Final = 200
+"""The number of logged events that are retained. It covers several outages in little memory."""
 _ORDER: Final = {"critical": 0, "error": 1, "warning": 2}
+
+
+class ProblemEvent(msgspec.Struct, frozen=True):
+    """The beginning or the end of a problem."""
+
+    ago_s: float
+    is_resolved: bool
+    problem: NodeProblem
 
 
 class Problems:
@@ -50,6 +63,7 @@ class Problems:
         self._log_at_ns = now_ns + STARTING_NS
         self._seen: set[tuple[str, str]] = set()
         self._logged: dict[tuple[str, str], NodeProblem] = {}
+        self._recent: deque[tuple[int, bool, NodeProblem]] = deque(maxlen=RECENT_MAX)
 
     def add(self, source: Source, *, is_private: bool = False) -> None:
         """Add a source of errors and warnings.
@@ -100,6 +114,13 @@ class Problems:
         problems = _collect(self._readiness)
         return next((each for each in problems if each.severity == "critical"), None)
 
+    def recent(self, now_ns: int) -> list[ProblemEvent]:
+        """Return the latest events that were logged, the oldest first."""
+        return [
+            ProblemEvent((now_ns - at_ns) / 1e9, is_resolved, problem)
+            for at_ns, is_resolved, problem in self._recent
+        ]
+
     def tick(self, now_ns: int) -> None:
         """Log the problems that have begun or ended."""
         if now_ns < self._log_at_ns:
@@ -109,9 +130,11 @@ class Problems:
         for key, problem in current.items():
             if key in self._seen and key not in self._logged:
                 self._logged[key] = problem
+                self._recent.append((now_ns, False, problem))
                 log.warning("%s: %s", problem.kind, problem.message)
         for key in self._logged.keys() - current.keys() - self._seen:
             problem = self._logged.pop(key)
+            self._recent.append((now_ns, True, problem))
             log.warning("Resolved %s%s.", problem.kind, problem.subject and f": {problem.subject}")
         self._seen = set(current)
 

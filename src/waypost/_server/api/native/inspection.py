@@ -9,6 +9,7 @@ from waypost._protocol import provider_wire, wire
 from waypost._protocol.health_checks import SEVERITIES, CheckState
 from waypost._protocol.identities import Grants, Whoami
 from waypost._server.features.container import Features
+from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node
@@ -53,6 +54,8 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             return msgspec.json.encode(await diagnostics.service_traffic(service))
         case "whoami":
             return msgspec.json.encode(_whoami(features.registry.node))
+        case "bundle":
+            return msgspec.json.encode(await node_bundle(features.registry, features.config))
         case "expected":
             return msgspec.json.encode(await diagnostics.expected())
         case "service":
