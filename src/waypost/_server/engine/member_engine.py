@@ -526,7 +526,9 @@ class MemberEngine:
     def not_committed(self, done: Done) -> None:
         """Report to the node that a batch was rejected or has an unknown outcome."""
         is_in_doubt = done.what == "unknown"
-        error = done.why or self._refusal(is_in_doubt=is_in_doubt)
+        # A leader with a full disk often tries to hand over. The writes must wait for the result.
+        may_retry = self._writable or done.hint not in (0, self._me)
+        error = done.why or refusal(self._failure, is_writable=may_retry, is_in_doubt=is_in_doubt)
         self._sink.write_failed(done.request_id, error, is_certain=not is_in_doubt)
 
     def read_failed(self, request_id: int) -> None:

@@ -1,13 +1,17 @@
 """The reserve of a full disk never ends between a provider's removal and its return."""
 
+import asyncio
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import waypost
+from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer, running_server
 from waypost._protocol.commands import Attach, Command, Expire, Register, SetHealth
+from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost.errors import ReadOnly
 from waypost.model import Instance, is_resolvable
@@ -113,6 +117,20 @@ async def test_drained_instance_leaves_after_removals_have_stopped() -> None:
         assert usable_ports(server) == [80]
         with pytest.raises(ReadOnly):
             await server.registry.deregister("orders", "i")
+
+
+@pytest.mark.virtual_time
+async def test_registrations_succeed_while_no_member_can_take_over(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        for server in cluster.up.values():
+            assert isinstance(server.node.engine, MemberEngine)
+            server.node.engine._set_writable(False)
+            # The reserve is enough for these writes, unless their retries are charged too.
+            server.node.writes.reserve = Reserve(lambda size: size < 250_000)
+        for number, name in enumerate("abc" * 20):
+            await cluster.up[name].register("orders", str(number), host=HOST)
+            await asyncio.sleep(0.1)
 
 
 async def test_provider_returns_at_a_new_address() -> None:

@@ -97,22 +97,30 @@ class Reserve:
     def __init__(self, has_room: Callable[[int], bool]) -> None:
         self._has_room = has_room
         self._spent: Counter[_Budget] = Counter()
+        self._charged: Counter[_Budget] = Counter()
+        """The part of ``_spent`` that the latest batch has added."""
+
+    def refund(self) -> None:
+        """Cancel the charges of the latest batch, because the log has not stored it."""
+        self._spent -= self._charged
+        self._charged.clear()
 
     def reject_others(self, replica: Replica) -> None:
         """Fail the writes of the open batch that may not use the reserve, and count the rest."""
         accepted: list[Item] = []
-        charged: set[_Budget] = set()
+        if replica.has_open_batch:
+            self._charged.clear()
         while replica.has_open_batch:  # The owner of a failed write may offer other writes at once.
-            accepted += self._select(replica.take_open(), replica.catalog, charged)
+            accepted += self._select(replica.take_open(), replica.catalog)
         for item in accepted:
             replica.offer(*item)
         replica.mark_admitted()
 
-    def _select(self, batch: Proposal, catalog: Catalog, charged: set[_Budget]) -> Iterator[Item]:
+    def _select(self, batch: Proposal, catalog: Catalog) -> Iterator[Item]:
         """Yield the writes that may use the reserve, and fail the others."""
         items = batch.items
         allowed = [
-            self._admit(item, catalog, charged, is_carried_over=number < batch.admitted)
+            self._admit(item, catalog, is_carried_over=number < batch.admitted)
             for number, item in enumerate(items)
         ]
         # The writes that a follower forwarded together get one response, so they fail together.
@@ -128,12 +136,10 @@ class Reserve:
             else:
                 owner.failed(request_id, refusal(None, is_writable=False, is_in_doubt=False))
 
-    def _admit(
-        self, item: Item, catalog: Catalog, charged: set[_Budget], *, is_carried_over: bool
-    ) -> bool:
+    def _admit(self, item: Item, catalog: Catalog, *, is_carried_over: bool) -> bool:
         """Charge a write to its budget and return True, unless the write is not allowed.
 
-        The budgets in ``charged`` have already been charged for the overhead of this entry. A
+        The budgets in ``_charged`` have already been charged for the overhead of this entry. A
         write that did not fit in the previous entry has already been charged for its own size.
         """
         part, write, _, _, origin, protocol = item
@@ -150,14 +156,14 @@ class Reserve:
         size = len(part) + len(protocol) + (len(origin.client) if origin else 0) + WRITE_BYTES
         spent: dict[_Budget, int] = {}
         for budget in ((identity, is_sent), (tenant_of(identity), is_sent)):
-            spent[budget] = self._spent[budget] + (0 if budget in charged else ENTRY_BYTES)
+            spent[budget] = self._spent[budget] + (0 if budget in self._charged else ENTRY_BYTES)
             spent[budget] += 0 if is_carried_over else size
         # Other writes may have used the space since this write was accepted.
         if not self._has_room(size + ENTRY_BYTES if is_carried_over else 2 * sum(spent.values())):
             return False
         for budget, total in spent.items():
+            self._charged[budget] += total - self._spent[budget]
             self._spent[budget] = total
-        charged.update(spent)
         return True
 
     def _has_room_for_returns(self, identity: str) -> bool:

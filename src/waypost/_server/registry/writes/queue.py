@@ -238,6 +238,8 @@ class WriteQueue:
 
         If ``is_certain`` is false, the outcome is unknown and the batch may still be applied.
         """
+        if is_certain and self.reserve is not None:
+            self.reserve.refund()
         is_for_another = type(error) is (Unavailable if is_certain else TimedOut)
         if self.failure is None and is_for_another:
             self._retry_later(self._replica.take_back(batch_id), error, is_certain=is_certain)
