@@ -128,7 +128,7 @@ groups:
       - alert: WaypostCredentialEnding
         expr: max by (job) (waypost_problems{kind="CredentialEnding"}) > 0
         labels: {severity: warning}
-        annotations: {summary: "A token or TLS certificate expires soon.", runbook: "docs/how-to/runbook.md#waypostcredentialending"}
+        annotations: {summary: "A token, fingerprint or TLS certificate ends soon.", runbook: "docs/how-to/runbook.md#waypostcredentialending"}
       - alert: WaypostInsecureAccess
         expr: max by (job) (waypost_problems{kind="InsecureAccess"}) > 0
         for: 1h

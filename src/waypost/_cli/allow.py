@@ -16,7 +16,14 @@ import msgspec
 
 from waypost._cli import exits, output
 from waypost._cli.client_calls import run
-from waypost._cli.options import duration, is_given, json_option, server_option, with_options
+from waypost._cli.options import (
+    anyway_option,
+    duration,
+    is_given,
+    json_option,
+    server_option,
+    with_options,
+)
 from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
@@ -147,6 +154,7 @@ class _Delivery(msgspec.Struct, frozen=True):
 )
 @click.option("--list", "lists", is_flag=True, hidden=True)
 @_token_options
+@anyway_option
 @server_option
 @json_option
 def allow(
@@ -161,6 +169,7 @@ def allow(
     token_file: Path | None,
     file: Path | None,
     token_only: bool,
+    anyway: bool,
     server: str,
 ) -> int | None:
     """Create the identity NAME and print its connection string, for use in $WAYPOST.
@@ -188,7 +197,9 @@ def allow(
     sha256 = sha256_of(token) if token else b""
     if certificate_name:
         token, sha256 = "", sha256_of_name(certificate_name)
-    request = AccessRequest("allow", name, grants, sha256, round((expires or 0) * 1000), replace)
+    request = AccessRequest(
+        "allow", name, grants, sha256, round((expires or 0) * 1000), replace, anyway
+    )
     is_new = not (token_file or certificate_name)
     return run(
         _allow(server, request, token, _Delivery(file, token_only), is_new=is_new),
@@ -216,10 +227,17 @@ def list_identities(server: str) -> int | None:
     help="How long the previous tokens remain valid.",
 )
 @_token_options
+@anyway_option
 @server_option
 @json_option
 def rotate(
-    name: str, old: float, token_file: Path | None, file: Path | None, token_only: bool, server: str
+    name: str,
+    old: float,
+    token_file: Path | None,
+    file: Path | None,
+    token_only: bool,
+    anyway: bool,
+    server: str,
 ) -> int | None:
     """Issue and print a new token for the identity NAME. Its instances stay registered.
 
@@ -227,7 +245,9 @@ def rotate(
     from now on.
     """
     token = _token_from(token_file)
-    request = AccessRequest("rotate", name, sha256=sha256_of(token), ms=round(old * 1000))
+    request = AccessRequest(
+        "rotate", name, sha256=sha256_of(token), ms=round(old * 1000), anyway=anyway
+    )
     work = _rotate(server, request, token, _Delivery(file, token_only))
     return run(work, f"rotate the token of {name}", server)
 
@@ -247,7 +267,7 @@ def revoke(name: str, yes: bool, server: str) -> int | None:
 @click.option(
     "--back", is_flag=True, help="Go back one step, from enforced to mixed or from mixed to open."
 )
-@click.option("--anyway", is_flag=True, help="Proceed even if some clients would be locked out.")
+@anyway_option
 @server_option
 @json_option
 def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
@@ -321,6 +341,8 @@ async def _allow(
 async def _rotate(server: str, request: AccessRequest, token: str, delivery: _Delivery) -> int:
     state = await request_access(server, request)
     _deliver_token(request.name, token, server, state, delivery)
+    if state.warning:
+        warn(state.warning)
     return exits.OK
 
 

@@ -15,7 +15,14 @@ from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for
 from waypost._cli.client_calls import run
 from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
-from waypost._cli.options import Word, is_given, json_option, server_option, with_options
+from waypost._cli.options import (
+    Word,
+    anyway_option,
+    is_given,
+    json_option,
+    server_option,
+    with_options,
+)
 from waypost._cli.recover import recover
 from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
@@ -164,12 +171,18 @@ def invite(name: str, file: Path | None, server: str) -> int | None:
 @click.option(
     "--finish",
     is_flag=True,
-    help="Complete the rotation. Clients that still use the old fingerprint stop working.",
+    help="Complete the rotation, which ends the old fingerprint and CA certificate.",
 )
+@anyway_option
 @server_option
 @json_option
 def rotate(
-    to: str | None, without: tuple[str, ...], learners: tuple[str, ...], finish: bool, server: str
+    to: str | None,
+    without: tuple[str, ...],
+    learners: tuple[str, ...],
+    finish: bool,
+    anyway: bool,
+    server: str,
 ) -> int | None:
     """Replace the cluster secret.
 
@@ -184,6 +197,7 @@ def rotate(
     secret = read_cluster_secret(to).text if to else ""
     request = AccessRequest(
         "finish-rotation" if finish else "rotate-secret",
+        anyway=anyway,
         secret=secret,
         without=without,
         learners=learners,

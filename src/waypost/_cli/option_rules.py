@@ -60,7 +60,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     ),
     "audit": (Excludes("--compare", "--by --seen"),),
     "cluster init": _ETCD,
-    "cluster rotate": (Alone("--finish"),),
+    "cluster rotate": (Excludes("--finish", "--to --without --with"),),
     "cluster switch": (
         Needs("--engine=etcd", "--etcd"),
         Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),

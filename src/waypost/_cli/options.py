@@ -216,3 +216,8 @@ def json_option(command: _F) -> _F:
         callback=choose_json,
         help="Print JSON even on a terminal, and print registry errors as JSON on stderr.",
     )(command)
+
+
+anyway_option = click.option(
+    "--anyway", is_flag=True, help="Proceed even if the change cuts off running clients."
+)

@@ -6,7 +6,7 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for, grant_options
 from waypost._cli.client_calls import run
-from waypost._cli.options import duration, json_option, pair, server_option
+from waypost._cli.options import anyway_option, duration, json_option, pair, server_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
 from waypost._protocol.admin_wire import AccessRequest, Ended
@@ -93,6 +93,7 @@ def trust() -> None:
     is_flag=True,
     help="Change the rule if it exists. The workloads that still match keep running.",
 )
+@anyway_option
 @server_option
 @json_option
 def add(
@@ -110,6 +111,7 @@ def add(
     issuer_ca_file: str,
     issuer_token_file: str,
     replace: bool,
+    anyway: bool,
     server: str,
 ) -> int | None:
     """Add the trust rule NAME, and print the connection string for its workloads.
@@ -134,7 +136,9 @@ def add(
         token_file=issuer_token_file,
         lowercases_name=lowercase_name,
     )
-    return run(_add(server, rule, replaces=replace), f"add the trust rule {name}", server)
+    return run(
+        _add(server, rule, replaces=replace, anyway=anyway), f"add the trust rule {name}", server
+    )
 
 
 @trust.command("list", hidden=True, short_help="List the trust rules.")
@@ -154,8 +158,8 @@ def remove(name: str, server: str) -> int | None:
     return run(_remove(server, name), f"remove the trust rule {name}", server)
 
 
-async def _add(server: str, rule: TrustRule, *, replaces: bool) -> int:
-    request = AccessRequest("trust", rule.name, replaces=replaces, rule=rule)
+async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) -> int:
+    request = AccessRequest("trust", rule.name, replaces=replaces, anyway=anyway, rule=rule)
     state = await request_access(server, request)
     # A namespace that depends on the claims is known only after the login.
     namespace = "" if NAME in rule.grants.namespace else rule.grants.namespace

@@ -127,7 +127,7 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     replaces: bool = False
     """Whether the ``allow`` or ``trust`` operation may overwrite an identity or a rule."""
     anyway: bool = False
-    """Whether to proceed with ``secure`` or ``enforce`` even if some clients would lose access."""
+    """Whether to proceed even if the change would cut off clients."""
     secret: str = ""
     """The new secret for ``rotate-secret``. If empty, the node generates one."""
     without: tuple[str, ...] = ()
@@ -194,6 +194,8 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keys_failure: str = ""
     """For ``trust``, the reason why the node cannot load the issuer's keys, or "" if it can."""
     ended: Ended = Ended()
+    warning: str = ""
+    """For ``rotate``, a sentence that lists the clients of the older tokens, or ""."""
 
 
 decode_cluster_request = msgspec.msgpack.Decoder(ClusterRequest).decode

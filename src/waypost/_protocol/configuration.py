@@ -42,6 +42,8 @@ class ConfigurationRequest(msgspec.Struct, frozen=True, array_like=True):
     action: Literal["diff", "apply", "export"]
     configuration: Apply
     """The wanted entries. An export uses only ``namespace``, which selects the entries."""
+    anyway: bool = False
+    """Whether to proceed even if the changes would cut off clients."""
 
 
 class ConfigurationResult(msgspec.Struct, frozen=True, array_like=True):
@@ -51,6 +53,8 @@ class ConfigurationResult(msgspec.Struct, frozen=True, array_like=True):
     stored: Apply
     """The entries in ``changes`` as they were stored before the request, without secret URLs."""
     warnings: list[str] = []
+    refusal: str = ""
+    """For ``diff``, the error that lists the clients that the changes would cut off, or ""."""
 
 
 def validate_source(source: object) -> str:

@@ -238,7 +238,7 @@ def test_changed_trust_rule_ends_only_the_logins_that_it_refuses(site: Site) -> 
                 "agent/service/register", json={"Name": name}, headers=token
             ).raise_for_status()
 
-    site.apply(rule + 'claims.sub = "shop:orders"')
+    site.apply(rule + 'claims.sub = "shop:orders"', "--anyway")
     assert site.server.node.catalog.service_names() == ["orders"]
     site.apply("", *PRUNE_ALL)
     assert site.server.node.catalog.service_names() == []

@@ -45,21 +45,21 @@ diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
 export: --schema
 ui: --port
-allow: --lanes --namespace
+allow: --anyway --lanes --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
     --expires --certificate-name --replace --list --token-file --output --token-only
-rotate: --old --token-file --output --token-only
+rotate: --anyway --old --token-file --output --token-only
 revoke: --yes
 trust add: --issuer --audience --claim --subject --lowercase-name --register --resolve --operate
     --keys --keys-read --agent --nomad --lifetime --leeway --jwks-url --jwks-file --issuer-ca-file
-    --issuer-token-file --replace --lanes --namespace
+    --issuer-token-file --anyway --replace --lanes --namespace
 secure: --enforce --back --anyway
 audit: --since --by --seen --compare
 cluster init: --etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user
     --etcd-password-file
 cluster invite: --output
 cluster recover: --engine --accept-data-loss
-cluster rotate: --to --without --with --finish
+cluster rotate: --to --without --with --finish --anyway
 cluster secret: --output
 cluster switch: --engine --etcd --etcd-prefix --anyway
 snapshot restore: --name --revoke-all

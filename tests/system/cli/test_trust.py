@@ -29,7 +29,7 @@ def test_commands_report_the_instances_that_they_end(cli: Cli) -> None:
 
         narrower = *add, "--subject", "shop:Orders"
         assert "--replace" in cli.run(*narrower).err
-        assert cli.run(*narrower, "--replace").json["ended"]["instances"] == 1
+        assert cli.run(*narrower, "--replace", "--anyway").json["ended"]["instances"] == 1
         assert "sub=shop:Orders" in cli.show("trust", "list", *node).out
         assert cli.run("trust", "list", *node).json["rules"][0]["leeway_ms"] == 0
         removed = cli.show("trust", "remove", "prod", *node)

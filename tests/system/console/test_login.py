@@ -132,7 +132,7 @@ def test_login_and_logout_apply_to_every_node(cluster: Secured, page: Page) -> N
 def test_session_follows_grants_and_ends_on_revocation(cluster: Secured, page: Page) -> None:
     log_in(page, cluster.url("b") + "#/access", cluster.allow("bob", "--viewer"))
     expect(page.locator("main")).to_contain_text("view everything")
-    cluster.run("allow", "bob", "--resolve", "orders", "--replace")
+    cluster.run("allow", "bob", "--resolve", "orders", "--replace", "--anyway")
     page.reload()
     expect(page.locator("main")).to_contain_text("only an admin or a viewer")
     cluster.run("revoke", "bob", "--yes")

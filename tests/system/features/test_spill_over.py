@@ -212,7 +212,7 @@ async def test_site_link_copies_only_what_its_token_may_resolve(network: SiteNet
     await wait_until(lambda: names() == ["orders"], "the granted service is copied")
 
     grants = Grants(resolve=("secret",))
-    await administer(b, "allow", "site-a", grants, sha256_of(token), replaces=True)
+    await administer(b, "allow", "site-a", grants, sha256_of(token), replaces=True, anyway=True)
     await wait_until(lambda: names() == ["secret"], "the new grant applies")
     await administer(b, "revoke", "site-a")
     await wait_until(
@@ -252,7 +252,7 @@ async def test_site_names_do_not_bypass_local_grants(network: SiteNetwork) -> No
         hosts = (await a.request("/nacos/v1/ns/instance/list", params=params)).json()["hosts"]
         assert len(hosts) == (token == allowed)
     for service, is_visible in (("orders", True), ("orders.b", False)):
-        await administer(a, "allow", "dns", Grants(resolve=(service,)), replaces=True)
+        await administer(a, "allow", "dns", Grants(resolve=(service,)), replaces=True, anyway=True)
         for name in ("orders.service.b.waypost", "orders.b.service.waypost"):
             assert bool((await dig(a, name)).answer) == is_visible
     other = await network.client(connection_string_for(a, denied))

@@ -207,7 +207,7 @@ async def test_rotation_fails_no_write_and_rejects_the_old_secret(tmp_path: Path
         with pytest.raises(Rejected, match="unknown or has expired"):
             await cluster.launch("d", **unused)
         problems = (await read_status(old_connection_string))[0].problems
-        assert any("used by orders at 127.0.0.1" in each.message for each in problems), problems
+        assert any("client orders at 127.0.0.1" in each.message for each in problems), problems
 
         await administer(a, "finish-rotation")
         with pytest.raises(Unavailable, match="does not match fingerprint"):

@@ -182,7 +182,7 @@ async def test_first_connection_replaces_a_remembered_namespace(cluster: Cluster
     address = cluster.address(await cluster.token("staging"))
     await cluster.fill_cache(address)
     moved = Grants(resolve=("*",), namespace="prod")
-    await administer(cluster.node, "allow", "staging", moved, replaces=True)
+    await administer(cluster.node, "allow", "staging", moved, replaces=True, anyway=True)
     cluster.link.cut()
     view = (await cluster.client(address)).service("ratings")
     await view.ready()

@@ -70,7 +70,9 @@ async def test_server_is_not_ready_until_its_token_has_the_grant(secured: LocalS
         await wait_until(lambda: is_refused() or is_ready(), "the registry has responded")
         assert is_refused()
 
-        await administer(secured, "allow", "billing", Grants(register=("orders",)), replaces=True)
+        await administer(
+            secured, "allow", "billing", Grants(register=("orders",)), replaces=True, anyway=True
+        )
 
         await wait_until(is_ready, "the server is ready")
 

@@ -14,7 +14,12 @@ from waypost._cli.apply import differences
 from waypost._cli.apply.files import Written, entry_text, line_text, read_configuration
 from waypost._cli.apply.tables import TABLES, schema_text, table_of, values_of
 from waypost._cli.client_calls import default_namespace, run
-from waypost._cli.options import json_option, namespace_option, server_option, with_options
+from waypost._cli.options import (
+    json_option,
+    namespace_option,
+    server_option,
+    with_options,
+)
 from waypost._cli.terminal import echo, visible, warn
 from waypost._client.admin import request_configuration
 from waypost._protocol import wire
@@ -34,7 +39,11 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
         is_flag=True,
         help="Remove the entries that this source has applied, but that it no longer has.",
     ),
-    click.option("--anyway", is_flag=True, help="Prune even if a file declares no entries."),
+    click.option(
+        "--anyway",
+        is_flag=True,
+        help="Proceed even if the change cuts off running clients, or prunes for an empty file.",
+    ),
     click.option(
         "--take-over",
         is_flag=True,
@@ -110,7 +119,10 @@ async def _send(
     header = Apply(source, prunes=prune, namespace=namespace, takes_over=take_over)
     wanted = header.with_entries({key: each.entry for key, each in written.items()})
     validate_header(wanted)
-    if len(wire.encode(request := ConfigurationRequest(action, wanted))) > REQUEST_BYTES_MAX:
+    if (
+        len(wire.encode(request := ConfigurationRequest(action, wanted, anyway)))
+        > REQUEST_BYTES_MAX
+    ):
         raise Invalid("The configuration is too large. Divide it, and apply each part.")
     try:
         result = await request_configuration(server, request)
@@ -127,6 +139,9 @@ async def _send(
             click.secho(visible(line), fg=_COLORS.get(line[0]))
     for warning in result.warnings:
         warn(warning)
+    if result.refusal:
+        warn(result.refusal)
+        return exits.REFUSED
     return exits.NOT_AS_WANTED if has_changes and action == "diff" else exits.OK
 
 

@@ -67,6 +67,8 @@ class NodeKeys:
         """The writer thread. Most nodes never need it, so it starts with the first write."""
         self._own: ec.EllipticCurvePrivateKey | None = None
         self.present = next(iter(self._read(_PRESENT)), None)
+        self.were_stored = self.present is not None
+        """True if the node has restarted with the secret of an earlier run."""
         self.previous = next(iter(self._read(_PREVIOUS)), None)
         self.staged = {each.fingerprint: each for each in self._read(f"{_STAGED}{'?' * 32}")}
         self._retired = {path.name.removeprefix(_RETIRED) for path in self._paths(f"{_RETIRED}*")}
@@ -121,12 +123,9 @@ class NodeKeys:
         """Return True if the fingerprint belongs to a secret that has been rotated out."""
         return fingerprint in self._retired
 
-    def is_outdated(self, transport: asyncio.BaseTransport) -> bool:
-        """Return True if the client connected using the previous cluster secret's fingerprint."""
-        tls = transport.get_extra_info("ssl_object")
-        if tls is None or self.previous is None:
-            return False
-        return getattr(tls.context, "fingerprint", "") == self.previous.fingerprint
+    @property
+    def was_rotated(self) -> bool:
+        return bool(self._retired)
 
     async def stage(self, secret: ClusterSecret) -> None:
         """Store a secret that the cluster may switch to later."""
@@ -283,6 +282,12 @@ class NodeKeys:
 
 class _ContextOfSecret(ssl.SSLContext):
     fingerprint: str
+
+
+def fingerprint_of(transport: asyncio.BaseTransport) -> str:
+    """Return the fingerprint with which a client has connected, or "" if it has used none."""
+    tls = transport.get_extra_info("ssl_object")
+    return "" if tls is None else getattr(tls.context, "fingerprint", "")
 
 
 def secret_path(data_dir: str | Path) -> Path:

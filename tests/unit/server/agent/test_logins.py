@@ -236,7 +236,7 @@ async def test_agent_keeps_its_cache_if_a_backup_predates_its_access(
     if lacks == "grant":
         await administer(server, "allow", "m1", Grants(resolve=("*",)), sha256_of(TOKEN))
     backup, grants = await back_up(server), Grants(resolve=("*",), agent=("m1",))
-    await administer(server, "allow", "m1", grants, sha256_of(TOKEN), replaces=True)
+    await administer(server, "allow", "m1", grants, sha256_of(TOKEN), replaces=True, anyway=True)
     await save_cache(server, TOKEN, TOKEN, tmp_path)
 
     async with (
@@ -247,7 +247,7 @@ async def test_agent_keeps_its_cache_if_a_backup_predates_its_access(
         await look_up(agent, TOKEN)
         await agent.register("db", token=await allow(after, "db"))
 
-        await administer(after, "allow", "m1", grants, sha256_of(TOKEN), replaces=True)
+        await administer(after, "allow", "m1", grants, sha256_of(TOKEN), replaces=True, anyway=True)
         await wait_until(lambda: after.node.catalog.service("db"), "the registration is repeated")
 
 
@@ -279,7 +279,7 @@ async def test_dns_answer_outlives_a_backup_without_its_grant_but_not_a_revocati
     server: LocalServer, relay: Relay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def show(node: LocalServer, *services: str) -> None:
-        await administer(node, "allow", "dns", Grants(resolve=services), replaces=True)
+        await administer(node, "allow", "dns", Grants(resolve=services), replaces=True, anyway=True)
 
     monkeypatch.setattr(lookups, "SETTLE_S", 0)
     monkeypatch.setattr(restores, "RETURN_MS", 0)
@@ -329,7 +329,9 @@ async def test_connected_node_revokes_nothing_until_it_has_caught_up(
     if lacks == "client token":
         await administer(server, "revoke", "shop")
     else:
-        await administer(server, "allow", "m1", Grants(), sha256_of(own), replaces=True)
+        await administer(
+            server, "allow", "m1", Grants(), sha256_of(own), replaces=True, anyway=True
+        )
     is_waiting, has_caught_up = asyncio.Event(), asyncio.Event()
 
     async def barrier() -> None:

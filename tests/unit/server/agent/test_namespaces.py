@@ -170,7 +170,7 @@ async def test_dns_port_of_a_node_hides_the_environments_that_agents_serve(
     server: LocalServer, relay: Relay
 ) -> None:
     grants = Grants(resolve=("*", "shared/*"), namespace="public")
-    await administer(server, "allow", "dns", grants, replaces=True)
+    await administer(server, "allow", "dns", grants, replaces=True, anyway=True)
     await register(server, "public/status", 5)
     host, port = server.host_and_port("dns")
 
@@ -189,7 +189,7 @@ async def test_dns_port_of_a_node_hides_the_environments_that_agents_serve(
 
 
 async def test_grants_of_dns_restrict_every_agent(server: LocalServer, relay: Relay) -> None:
-    await administer(server, "allow", "dns", Grants(resolve=("web",)), replaces=True)
+    await administer(server, "allow", "dns", Grants(resolve=("web",)), replaces=True, anyway=True)
     await register(server, "staging/web", 5)
     own = await agent_token(server, namespace="staging")
 
@@ -306,7 +306,7 @@ async def test_clients_follow_a_change_of_the_identity(
         async with client_of(agent) as client:
             await client.resolve("ratings")
             grants = Grants(agent=("m1",), namespace="prod")
-            await administer(server, "allow", "m1", grants, replaces=True)
+            await administer(server, "allow", "m1", grants, replaces=True, anyway=True)
             assert "UNAVAILABLE" in await client.status()
         await wait_until(lambda: agent.agent.session.namespace.name == "prod", "the report")
 

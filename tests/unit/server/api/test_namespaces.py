@@ -231,7 +231,7 @@ async def test_dns_uses_the_namespace_of_its_identity(node: Node) -> None:
 
     for name, other in (("staging", "prod"), ("prod", "staging")):
         grants = Grants(resolve=("*",), namespace=name)
-        await administer(node.server, "allow", "dns", grants, replaces=True)
+        await administer(node.server, "allow", "dns", grants, replaces=True, anyway=True)
         assert await look_up("ratings") == HOSTS[name]
         assert await look_up(f"ratings.service.{other}.ns") == "REFUSED"
 

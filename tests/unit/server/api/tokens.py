@@ -29,4 +29,4 @@ async def enforce(server: LocalServer, grants: dict[str, Grants] | None = None) 
     for name, each in {"ann": Grants(admin=True), **grants}.items():
         await handle(AccessRequest("allow", name, each, sha256_of(token_for(name))))
         act_as(server, "ann")
-    await handle(AccessRequest("enforce"))
+    await handle(AccessRequest("enforce", anyway=True))

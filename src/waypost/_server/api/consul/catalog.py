@@ -48,7 +48,7 @@ from waypost._server.api.consul.lookups import Lookup
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
-from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.auth.principals import is_allowed, note_listing
 from waypost._server.registry.namespaces import short_name
 from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -65,6 +65,7 @@ async def datacenters(call: Call) -> BufferedResponse:
 
 async def services(call: Call) -> Response:
     """List all services with their tags."""
+    note_listing()
     test = call.filter(FLAT_FIELDS)
     if test is not None or wanted_meta(call.query):
         index = await call.read(call.state.checks)

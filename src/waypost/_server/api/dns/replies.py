@@ -42,6 +42,7 @@ from waypost._server.api.dns.message import (
     write_opt,
 )
 from waypost._server.api.dns.zone import DnsRecord, LargeAnswer, Zone, ZoneAnswer, ZoneData
+from waypost._server.registry.auth.needs import NEEDS_MAX
 from waypost._server.registry.namespaces import DnsScope
 from waypost._server.runtime.chunking import Steps
 
@@ -210,11 +211,14 @@ class Replies:
         *,
         forwards: bool = False,
         on_unknown: Callable[[tuple[str, ...]], None] = lambda _: None,
+        lookups: dict[tuple[str, ...], str] | None = None,
     ) -> None:
         """Create an empty cache. ``random`` must return numbers in the range [0, 1).
 
         ``on_unknown`` receives the services that a query may mean if none of them is registered.
+        ``lookups`` receives those of the other queries, each with the namespace of its client.
         """
+        self._lookups = {} if lookups is None else lookups
         self._on_unknown = on_unknown
         self._now_s = now_s
         self._known = known
@@ -241,6 +245,8 @@ class Replies:
         the result is a ``LargeQuery``, the caller must call ``look_up`` and ``reply_with``.
         """
         if (cached := self._find(data, over_tcp, scope)) is not None:
+            if cached.answer.services not in self._lookups:
+                self._note(cached.answer, scope)
             return self._next(data, cached)
         question = read_query(data)
         if question is None:
@@ -250,10 +256,17 @@ class Replies:
         answer = self._zone.answer(question, scope)
         if answer is None:
             return question
+        self._note(answer, scope)
         if isinstance(answer, LargeAnswer):
             return LargeQuery(data, question, over_tcp, scope)
         dated = DatedAnswer(answer, *self._state_of(answer.services))
         return self._build_reply(data, question, over_tcp, scope, dated)
+
+    def _note(self, answer: ZoneAnswer | LargeAnswer, scope: DnsScope | None) -> None:
+        if len(self._lookups) < NEEDS_MAX and (
+            isinstance(answer, LargeAnswer) or not answer.is_negative
+        ):
+            self._lookups[answer.services] = "" if scope is None else scope.namespace
 
     def look_up(self, query: LargeQuery) -> Steps[DatedAnswer]:
         """Look up the answer in steps, between which the catalog may change."""

@@ -99,6 +99,7 @@ class DnsServer:
             time.monotonic,
             forwards=self._forwarder is not None,
             on_unknown=self._note_unknown,
+            lookups=registry.connection_tracker.clients.dns_lookups,
         )
         self._scope: DnsScope | None = None
         """The scope of the clients on this node's own ports."""

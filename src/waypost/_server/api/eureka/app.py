@@ -54,7 +54,7 @@ from waypost._server.interop.eureka.bodies import (
     ttl_ms_of,
 )
 from waypost._server.interop.eureka.names import id_of, service_of
-from waypost._server.registry.auth.principals import require
+from waypost._server.registry.auth.principals import note_listing, require
 from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.key_locks import KeyLocks
@@ -171,6 +171,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         # would apply the stale delta on top of newer data from another node.
         if what == "delta":
             await self.registry.node.freshness.require_majority()
+        note_listing()
         view = self._view.most_shared(self._regions(request), request.namespace)
         body = await view.encoded(what, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])

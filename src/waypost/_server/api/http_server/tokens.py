@@ -51,7 +51,8 @@ def consul_token(request: Request, *, allows_query: bool, is_enforced: bool) -> 
     if token and is_enforced:
         raise Unauthenticated(
             "The token was sent in the URL, where proxies and logs can record it. Replace the "
-            "token with 'waypost rotate NAME --old 0s' (or 'waypost revoke NAME' for a login), and "
+            "token with 'waypost rotate NAME --old 0s --anyway' (or 'waypost revoke NAME' for a "
+            "login), and "
             "send the new one in the 'X-Consul-Token' header. If the client cannot do that, use "
             "HTTPS and start the nodes with --allow-query-token."
         )

@@ -115,6 +115,8 @@ class ConnectionSession:
         (outcome,) = outcomes
         if isinstance(outcome, int):
             self.id = attach.session
+            if self.principal is not None:
+                self.principal.session = self.id
             origin = origin_of(connection.client_info.address, self.principal)
             node.own_session(
                 attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, self, origin

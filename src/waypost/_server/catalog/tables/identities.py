@@ -1,5 +1,6 @@
 """The table of identities and their credentials."""
 
+import copy
 from collections import Counter
 from itertools import chain
 from operator import attrgetter
@@ -130,6 +131,13 @@ class IdentityTable:
     def has_namespaces(self) -> bool:
         """Whether any identity or trust rule has a default namespace."""
         return self._with_namespace > 0 or any(r.grants.namespace for r in self.rules.values())
+
+    def copy(self) -> "IdentityTable":
+        """Return a table that can change without affecting this one."""
+        other = IdentityTable()
+        for field in self.__slots__:
+            setattr(other, field, copy.copy(getattr(self, field)))
+        return other
 
     def put(self, identity: Identity) -> None:
         """Add an identity, replacing any identity with the same name."""

@@ -63,7 +63,8 @@ class ConfigurationOperations:
         Raises:
             Invalid: An entry is invalid, a webhook is blocked, or a limit is exceeded.
             Denied: The principal may not declare an entry.
-            Rejected: An entry belongs to another source, or the result would break a rule.
+            Rejected: An entry belongs to another source, or the result would break a rule or cut
+                off a client.
         """
         self._node.admit("list")
         await self._node.barrier()
@@ -83,10 +84,19 @@ class ConfigurationOperations:
         writes = [change for change in changes if change.action in ("add", "change", "take")]
         if not is_review:
             command = await self._admit(command, writes, is_diff=request.action == "diff")
-        if request.action == "diff" or not any(change.is_write for change in changes):
+        # Only an admin or a reviewing viewer gets here with such changes, and may see all clients.
+        kinds = {change.kind for change in changes if change.is_write}
+        if kinds & {"identities", "trust"} and not request.anyway:
+            try:
+                await self._identities.in_use.require_harmless(command)
+            except Rejected as error:
+                if request.action == "apply":
+                    raise
+                return replace(result, refusal=error.message)
+        if request.action == "diff" or not kinds:
             return result
         unwrap((await self._registry.write_setting([command])).outcomes[0])
-        if any(change.kind == "trust" and change.is_write for change in changes):
+        if "trust" in kinds:
             await self._identities.purge_revoked()
         return replace(result, warnings=await self._warnings(command, writes))
 

@@ -7,8 +7,6 @@ admin is created.
 from collections.abc import Iterator
 from typing import Final
 
-import msgspec
-
 from waypost._protocol.admin_wire import AccessRequest, AccessState, Ended, IdentityView
 from waypost._protocol.commands import (
     AddCredential,
@@ -21,6 +19,7 @@ from waypost._protocol.commands import (
     PutTrustRule,
     Reopen,
     RevokeIdentity,
+    RotateSecret,
     Secure,
     SetAccess,
 )
@@ -33,8 +32,8 @@ from waypost._protocol.identities import (
     validate_identity_name,
 )
 from waypost._protocol.trust_rules import TrustRule, oldest_first, rule_name_of, validate_trust_rule
-from waypost._protocol.wire import encode
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
+from waypost._server.features.access.in_use import InUseCheck
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
@@ -51,8 +50,6 @@ INVITE_MS: Final = 3_600_000
 One hour is long enough to set up a machine, and short enough to limit the risk of a leaked invite.
 """
 
-_decode_texts: Final = msgspec.msgpack.Decoder(list[str]).decode
-
 
 class IdentityOperations:
     """The identity and security operations that a node exposes to its APIs."""
@@ -63,7 +60,7 @@ class IdentityOperations:
         self._registry = registry
         self._node = registry.node
         self._issuers = issuers
-        self._unsecured = peers.channel("list unsecured clients", self._list_unsecured)
+        self.in_use = InUseCheck(registry, peers)
 
     async def handle(self, request: AccessRequest) -> AccessState:
         """Run an identity or security operation, and return the resulting ``AccessState``."""
@@ -75,6 +72,7 @@ class IdentityOperations:
             principal.refresh()
         self._require_admin(or_viewer=is_read)  # The first check may have used stale data.
         outcome, sent_to, keys_failure, ended = 0, list[str](), "", Ended()
+        warning = ""
         match request.operation:
             case "list":
                 pass
@@ -90,14 +88,13 @@ class IdentityOperations:
                 # Add the rule even if its keys cannot be loaded, as the issuer may start later.
                 rule = self.admit_rule(request.rule)
                 command = PutTrustRule(rule, request.replaces)
+                await self._check(request, command)
                 outcome, ended = await self._change_rule(rule.name, command)
                 keys_failure = await self._issuers.load(rule)
             case "distrust":
                 outcome, ended = await self._change_rule(request.name, DropTrustRule(request.name))
             case "allow" | "rotate" | "revoke":
-                outcome = await self._commit(
-                    _command_of(request, has_operators=bool(node.fingerprint))
-                )
+                outcome, warning = await self._change_identity(request)
         table = node.catalog.identities
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
         views = [
@@ -114,6 +111,7 @@ class IdentityOperations:
             [rule.as_added for rule in oldest_first(table.rules.values())],
             keys_failure,
             ended,
+            warning,
         )
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
@@ -148,6 +146,17 @@ class IdentityOperations:
             _require_operator("make the nodes send a file to an issuer")
         return rule
 
+    async def _change_identity(self, request: AccessRequest) -> tuple[int, str]:
+        """Commit an allow, rotate or revoke request, and return its outcome and a warning."""
+        command, warning = _command_of(request, has_operators=bool(self._node.fingerprint)), ""
+        if request.operation != "revoke":
+            await self._check(request, command)
+        if request.operation == "rotate" and request.ms:
+            after_overlap = AddCredential(request.name, request.sha256, 0)
+            if lines := await self.in_use.cut_off_by(after_overlap, may_wait=False):
+                warning = f"Give these clients the new token in time: {'; '.join(lines)}."
+        return await self._commit(command), warning
+
     async def _change_rule(self, rule: str, command: Command) -> tuple[int, Ended]:
         """Commit a command, and remove the resources of the identities that it revokes."""
         node, before = self._node, dict[str, tuple[Identity, int, int]]()
@@ -172,23 +181,22 @@ class IdentityOperations:
 
     async def _secure(self, request: AccessRequest) -> list[str]:
         security = self._node.peers.security
-        if not request.anyway:
-            await self._refuse_lockout("without TLS")
+        await self._check(request, Secure(self._node.fingerprint))
         return await security.secure(may_send=request.sends_secret)
 
     async def _enforce(self, request: AccessRequest) -> None:
         node = self._node
-        if node.peers.are_possible and not node.catalog.identities.is_enforced:
-            if node.catalog.mode == "mixed" and not request.anyway:
-                await self._refuse_lockout("")
-            if not node.fingerprint or node.catalog.trust.is_reopened:
-                raise Rejected(
-                    "The nodes of this registry do not authenticate each other yet. Run 'waypost "
-                    "secure' first."
-                )
+        command = SetAccess(True, has_operators=bool(node.fingerprint))
+        is_unsecured = not node.fingerprint or node.catalog.trust.is_reopened
+        if is_unsecured and node.peers.are_possible and not node.catalog.identities.is_enforced:
+            raise Rejected(
+                "The nodes of this registry do not authenticate each other yet. Run 'waypost "
+                "secure' first."
+            )
+        await self._check(request, command)
         if not request.anyway and node.engine.status.engine == "etcd":
             await node.engine.require_private_log()
-        await self._commit(SetAccess(True, has_operators=bool(node.fingerprint)))
+        await self._commit(command)
 
     async def _step_back(self) -> None:
         node = self._node
@@ -214,29 +222,19 @@ class IdentityOperations:
         if self._node.catalog.mode == "open":
             _require_operator("share the secret of an open registry")
         if request.operation == "rotate-secret":
+            await self._check(request, RotateSecret("", self._node.fingerprint, (), 0))
             return await security.rotate(request.secret, request.without, request.learners)
         if request.operation == "invite":
             security.require_joinable()
             await self._commit(PutInvite(request.sha256, request.name, INVITE_MS))
         else:
+            await self._check(request, FinishRotation())
             await self._commit(FinishRotation())
         return []
 
-    async def _refuse_lockout(self, insecure_reason: str) -> None:
-        """Raise ``Rejected`` if any node has clients that lack a token or TLS for this reason."""
-        clients = self._registry.connection_tracker.warnings.unsecured(insecure_reason)
-        for response in await self._unsecured.call_all(insecure_reason.encode()):
-            clients += _decode_texts(response)
-        if clients:
-            raise Rejected(
-                f"This change would lock out clients: {'; '.join(clients)}. Give them connection "
-                "strings first, or pass --anyway."
-            )
-
-    async def _list_unsecured(self, insecure_reason: bytes) -> bytes:
-        return encode(
-            self._registry.connection_tracker.warnings.unsecured(insecure_reason.decode())
-        )
+    async def _check(self, request: AccessRequest, command: Command) -> None:
+        if not request.anyway:
+            await self.in_use.require_harmless(command)
 
     async def _commit(self, *commands: Command) -> int:
         done = await self._registry.write_setting(list(commands))

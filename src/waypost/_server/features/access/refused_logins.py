@@ -13,7 +13,7 @@ import msgspec
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
-from waypost._server.registry.auth.access_warnings import RECENT_S
+from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost._server.registry.auth.token_expiry import has_passed
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.problems import listed

@@ -9,8 +9,6 @@ All APIs use this module, so the following rules are implemented in one place:
 - A proxy may share an HTTP, xDS or Nacos connection among tenants, so there only a request or a
   stream has an identity.
 - The memory that a connection holds counts in the same way, even if authentication is off.
-
-In mixed mode, ``access_warnings`` records which clients would be locked out by enforcement.
 """
 
 import asyncio
@@ -22,10 +20,12 @@ from weakref import WeakValueDictionary
 from waypost._protocol.identities import ANYONE, sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.trust_rules import rule_name_of
+from waypost._server.pki.node_keys import fingerprint_of
 from waypost._server.registry.auth.access_warnings import AccessWarnings
 from waypost._server.registry.auth.holdings import Holder, Holdings
 from waypost._server.registry.auth.limits import Limits, Usage
 from waypost._server.registry.auth.principals import IdentityExpired, Principal, principal_of
+from waypost._server.registry.auth.seen_clients import HTTP, NO_TLS, NO_TOKEN, SeenClients
 from waypost._server.registry.auth.token_expiry import has_passed
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES
 from waypost._server.registry.node import Node
@@ -45,6 +45,7 @@ class ClientInfo(Holder):
     __slots__ = (
         "_all",
         "address",
+        "fingerprint",
         "insecure_reason",
         "is_counted",
         "is_exposed",
@@ -63,6 +64,7 @@ class ClientInfo(Holder):
         super().__init__(connection_tracker, protocol)
         self._all = connection_tracker
         self.address = address
+        self.fingerprint = ""
         self.is_exposed = is_exposed
         """True if the connection comes from another machine and does not use TLS."""
         self.is_relayed = False
@@ -124,8 +126,8 @@ class ClientInfo(Holder):
 
     def forget(self) -> None:
         """Drop the principal, because the next request may have another. See ``lapsed``."""
-        if self.insecure_reason:
-            self._all.warnings.remember(self)
+        if self.insecure_reason or (self.principal is not None and self.protocol == HTTP):
+            self._all.clients.remember(self)
         if self._usage is not None:
             self._all.lapsed.add(self)
         self.principal, self.is_counted, self.insecure_reason = None, False, ""
@@ -134,11 +136,9 @@ class ClientInfo(Holder):
         before, self.principal = self.principal, principal
         if principal is not None and (before is None or before.identity is not principal.identity):
             self.note("log-in")
-        self.insecure_reason = (
-            "without a token" if principal is None else "without TLS" * self.is_exposed
-        )
-        if self.insecure_reason and self.protocol != NATIVE:
-            self._all.warnings.remember(self)
+        self.insecure_reason = NO_TOKEN if principal is None else NO_TLS * self.is_exposed
+        if self.protocol == HTTP or (self.insecure_reason and self.protocol != NATIVE):
+            self._all.clients.remember(self)
         return principal
 
     def _find_principal(self, token: str, token_hashes: Sequence[bytes]) -> Principal | None:
@@ -165,6 +165,8 @@ class ClientInfo(Holder):
         if principal is not None:
             principal.protocol, principal.address = self.protocol, principal.address or self.address
             principal.usage = self._all.usage_of(principal, self.address)
+            if self.protocol == HTTP:
+                principal.needs = self._all.clients.http_needs_of(principal.identity.name)
         return principal
 
     def _require_unexpired(self, principal: Principal) -> None:
@@ -258,7 +260,9 @@ class ConnectionTracker(Holdings):
         super().__init__(limits, files, clock)
         self._node = node
         self.present: set[ClientInfo] = set()
-        self._warnings = None if node is None else AccessWarnings(node, self.present, clock)
+        if node is not None:
+            self.clients = SeenClients(node, self.present, clock)
+            self.warnings = AccessWarnings(node, self.clients)
         self.ways_to_tls: dict[str, str] = {}
         """Instructions for switching a client to TLS, for each protocol that has a TLS port."""
         self.on_expired_token: list[Callable[[str], None]] = []
@@ -270,11 +274,6 @@ class ConnectionTracker(Holdings):
     def node(self) -> Node:
         assert self._node is not None, "Only a node authenticates its clients."
         return self._node
-
-    @property
-    def warnings(self) -> AccessWarnings:
-        assert self._warnings is not None, "Only a node authenticates its clients."
-        return self._warnings
 
     @property
     def is_agent(self) -> bool:
@@ -297,7 +296,7 @@ class ConnectionTracker(Holdings):
         is_near = theirs == ours or is_loopback(theirs)
         is_plain = transport.get_extra_info("ssl_object") is None
         client_info = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
-        client_info.transport = transport
+        client_info.transport, client_info.fingerprint = transport, fingerprint_of(transport)
         if not is_plain:  # TLS transports buffer eight times as much by default.
             cast("asyncio.WriteTransport", transport).set_write_buffer_limits(WRITE_BUFFER_BYTES)
         return client_info

@@ -49,6 +49,7 @@ from waypost._server.catalog.permissions import (
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.operator_token import NO_USER, operator_of
 from waypost._server.registry.auth.limits import Usage
+from waypost._server.registry.auth.needs import LIST, Needs
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.queue import WriteQueue
@@ -105,7 +106,9 @@ class Principal:
         "address",
         "identity",
         "is_limited",
+        "needs",
         "protocol",
+        "session",
         "sha256",
         "usage",
     )
@@ -126,6 +129,9 @@ class Principal:
         """
         self.usage: Usage | None = None
         """The counters that track this principal's resource usage, or None if no limits apply."""
+        self.needs = Needs()
+        self.session = ""
+        """The session that is attached to the client's native connection, if any."""
         self._acts_for: ActFor | None = None
         self._allowed: set[tuple[str, str]] = set()
         self.refresh()
@@ -186,13 +192,16 @@ class Principal:
                     continue
                 if not may(self.identity, command):
                     raise denied_command(self.identity, command)
-                if subject is not None and len(self._allowed) < _PERMISSION_CACHE_MAX:
+                if subject is None:
+                    self.needs.add_command(command)
+                elif len(self._allowed) < _PERMISSION_CACHE_MAX:
                     self._allowed.add(subject)
 
     def require_request(self, kind: int, what: str, service: ServiceName = "") -> None:
         """Raise ``Denied`` unless the principal may send a native request of this kind."""
         if self.is_limited and not may_request(self.identity, kind, service):
             raise denied(self.identity, f"{what} {service!r}" if service else what)
+        self.needs.add((kind, what), service)
 
     @property
     def acts_for(self) -> ActFor:
@@ -423,6 +432,12 @@ def require_request(kind: int, what: str, service: ServiceName = "") -> None:
     principal = PRINCIPAL.get()
     if principal is not None:
         principal.require_request(kind, what, service)
+
+
+def note_listing() -> None:
+    """Record that the current principal lists the services, even if a cache has the response."""
+    if (principal := PRINCIPAL.get()) is not None:
+        principal.needs.add(LIST)
 
 
 def is_allowed(command: Command) -> bool:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.wire import Resolve, ServiceSummary
 from waypost._server.catalog.rows import Records, Row
+from waypost._server.registry.auth.needs import LIST
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
@@ -38,7 +39,7 @@ class FilteredView(ReadView):
     def __init__(self, whole: ReadView, principal: Principal) -> None:
         self._whole = whole
         self._principal = principal
-        self._catalog = FilteredCatalog(whole, principal.identity)
+        self._catalog = FilteredCatalog(whole, principal.identity, principal.needs)
         self._siblings: dict[ReadView, FilteredView] = {}
 
     # Members filtered by grants
@@ -46,7 +47,9 @@ class FilteredView(ReadView):
     @property
     def catalog(self) -> FilteredCatalog:
         if self._catalog.identity is not self._principal.identity:
-            self._catalog = FilteredCatalog(self._whole, self._principal.identity)
+            self._catalog = FilteredCatalog(
+                self._whole, self._principal.identity, self._principal.needs
+            )
         return self._catalog
 
     def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
@@ -74,8 +77,10 @@ class FilteredView(ReadView):
     ) -> Watcher:
         if service != ALL:
             self.catalog.require(service)
-        elif not self._shows(ALL):
-            reader = _FilteredReader(reader, self._shows)
+        else:
+            self._principal.needs.add(LIST)
+            if not self._shows(ALL):
+                reader = _FilteredReader(reader, self._shows)
         return self._whole.begin_watch(service, reader, since, replace(options, shows=self._shows))
 
     def on_checks(self, listener: CheckListener) -> Callable[[], None]:
@@ -128,7 +133,7 @@ class FilteredView(ReadView):
         self._whole.on_removal(table, lambda name: self._shows(name) and forget(name))
 
     def _shows(self, name: ServiceName) -> bool:
-        return self.catalog.shows(name)
+        return self.catalog.allows(name)
 
     def _filtered(self, whole: ReadView) -> "FilteredView":
         if whole is self._whole:

@@ -26,6 +26,7 @@ from waypost._server.catalog.tables.checks import States
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession
+from waypost._server.registry.auth.needs import LIST, READ_KEY, READ_KEYS, RESOLVE, Needs
 from waypost._server.registry.reads.catalog_reader import (
     CatalogReader,
     CheckReader,
@@ -46,8 +47,9 @@ class FilteredCatalog:
     not keep an old catalog in memory after a snapshot has replaced it.
     """
 
-    def __init__(self, view: ReadView, identity: Identity) -> None:
+    def __init__(self, view: ReadView, identity: Identity, needs: Needs | None = None) -> None:
         self._view = view
+        self._needs = needs or Needs()
         self.identity = identity
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
@@ -91,7 +93,7 @@ class FilteredCatalog:
 
     @property
     def keys(self) -> "_FilteredKeys":
-        return _FilteredKeys(self._whole.keys, self.identity)
+        return _FilteredKeys(self._whole.keys, self.identity, self._needs)
 
     @property
     def lock_sessions(self) -> "_FilteredLockSessions":
@@ -108,6 +110,13 @@ class FilteredCatalog:
         return _FilteredHistory(self._whole.history, self)
 
     def shows(self, name: ServiceName) -> bool:
+        is_shown = self._shows_all or name == self._last_shown or self.allows(name)
+        if is_shown and name and name not in self._needs.resolved:
+            self._needs.add(RESOLVE, name)
+        return is_shown
+
+    def allows(self, name: ServiceName) -> bool:
+        """Return the result of ``shows`` without recording that the client uses the service."""
         if self._shows_all or name == self._last_shown:
             return True
         if not name:
@@ -150,8 +159,10 @@ class FilteredCatalog:
 
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` if the identity may not resolve a service."""
-        if not (self._shows_all or name == self._last_shown or self.shows(name)):
+        if not (self._shows_all or name == self._last_shown or self.allows(name)):
             raise denied(self.identity, f"resolve {name!r}")
+        if name not in self._needs.resolved:
+            self._needs.add(RESOLVE, name)
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
         self.require(name)
@@ -166,18 +177,19 @@ class FilteredCatalog:
         return self._whole.rules_revision
 
     def service_names(self) -> list[ServiceName]:
+        self._needs.add(LIST)
         names = self._whole.service_names()
         if self._shows_all:
             return names
         # A call for each of 20,000 names would stall the event loop.
-        return [n for n in names if (self._shows_unnamed and "/" not in n) or self.shows(n)]
+        return [n for n in names if (self._shows_unnamed and "/" not in n) or self.allows(n)]
 
     def lanes(self, name: ServiceName) -> tuple[str, ...]:
         self.require(name)
         return self._whole.lanes(name)
 
     def lane_names(self) -> list[ServiceName]:
-        return list(filter(self.shows, self._whole.lane_names()))
+        return list(filter(self.allows, self._whole.lane_names()))
 
     def records(self, name: ServiceName) -> Iterator[Record]:
         self.require(name)
@@ -211,7 +223,7 @@ class FilteredCatalog:
         self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
     ) -> CheckState | None:
         def is_wanted(name: ServiceName) -> bool:
-            return (among is None or among(name)) and (not name or self.shows(name))
+            return (among is None or among(name)) and (not name or self.allows(name))
 
         state = self._whole.check_on(node, check_id, is_wanted)
         return None if state is None else self.checks.shown([state])[0]
@@ -250,11 +262,11 @@ class _FilteredNodes:
         return sorted(self.each_on(name))
 
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
-        return (key for key in self._whole.each_on(name) if self._catalog.shows(key[0]))
+        return (key for key in self._whole.each_on(name) if self._catalog.allows(key[0]))
 
     def with_id(self, name: NodeName, instance_id: InstanceId) -> list[InstanceKey]:
         found = self._whole.with_id(name, instance_id)
-        return [key for key in found if self._catalog.shows(key[0])]
+        return [key for key in found if self._catalog.allows(key[0])]
 
     def has_any(self, name: NodeName) -> bool:
         return next(self.each_on(name), None) is not None
@@ -302,10 +314,10 @@ class _FilteredChecks:
 
     @property
     def instances(self) -> list[InstanceKey]:
-        return [key for key in self._whole.instances if self._catalog.shows(key[0])]
+        return [key for key in self._whole.instances if self._catalog.allows(key[0])]
 
     def revision_of(self, service: ServiceName) -> Revision:
-        return self._whole.revision_of(service) if self._catalog.shows(service) else 0
+        return self._whole.revision_of(service) if self._catalog.allows(service) else 0
 
     def shown(self, states: Iterable[CheckState]) -> States:
         """Return the check states, hiding secrets in checks that the identity may not change."""
@@ -326,7 +338,8 @@ def _without_secrets(state: CheckState) -> CheckState:
 
 
 class _FilteredKeys:
-    def __init__(self, whole: KeyReader, identity: Identity) -> None:
+    def __init__(self, whole: KeyReader, identity: Identity, needs: Needs) -> None:
+        self._needs = needs
         self._whole = whole
         self._identity = identity
         self.revision = whole.revision
@@ -334,12 +347,15 @@ class _FilteredKeys:
     def find(self, key: str) -> Pair | None:
         if not may(self._identity, ReadKey(key)):
             raise denied(self._identity, f"read the key {quoted_key(key)}")
+        self._needs.add(READ_KEY, key)
         return self._whole.find(key)
 
     def under(self, prefix: str) -> Iterator[Pair]:
+        self._needs.add(READ_KEYS, prefix)
         return (pair for pair in self._whole.under(prefix) if self._shows(pair.key))
 
     def chunks_under(self, prefix: str) -> Iterable[list[Pair]]:
+        self._needs.add(READ_KEYS, prefix)
         chunks = self._whole.chunks_under(prefix)
         return ([pair for pair in chunk if self._shows(pair.key)] for chunk in chunks)
 
@@ -383,11 +399,11 @@ class _FilteredHistory:
     def containing(
         self, parts: Collection[bytes], after: Revision
     ) -> Iterator[tuple[int, Change] | None]:
-        changes, shows = self._whole.containing(parts, after), self._catalog.shows
+        changes, shows = self._whole.containing(parts, after), self._catalog.allows
         return (each for each in changes if not each or shows(each[1].record.instance.service))
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
-        found, shows = self._whole.at_or_after(at_ms), self._catalog.shows
+        found, shows = self._whole.at_or_after(at_ms), self._catalog.allows
         if found is None:
             return None
         return (each for each in found if shows(each.record.instance.service))

@@ -23,7 +23,7 @@ async def secure(scenario: Scenario) -> None:
             AccessRequest("allow", name, grants, sha256_of(TOKENS[name]))
         )
         PRINCIPAL.set(principal_of(scenario.server.node, TOKENS["ann"]))
-    await scenario.server.features.identities.handle(AccessRequest("enforce"))
+    await scenario.server.features.identities.handle(AccessRequest("enforce", anyway=True))
 
 
 async def test_listings_follow_the_resolve_grants(scenario: Scenario) -> None:
@@ -84,7 +84,7 @@ async def test_unauthorized_name_in_the_catalog_is_not_listed(
 
     grants = Grants(register=("sky", "bank"))
     await scenario.server.features.identities.handle(
-        AccessRequest("allow", "sky", grants, replaces=True)
+        AccessRequest("allow", "sky", grants, replaces=True, anyway=True)
     )
     assert await scenario.listed(search="bank") == ["bank ${VERSION}"]
 

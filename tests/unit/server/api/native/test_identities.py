@@ -48,7 +48,7 @@ async def administer(native: NativeHarness, *, enforces: bool = True) -> AccessC
     first = AccessClient(native, await native.connect())
     admin = AccessClient(native, await first.allow("ann", Grants(admin=True)))
     if enforces:
-        await admin.request("enforce")
+        await admin.request("enforce", anyway=True)
         assert wire.decode_fault(await first.peer.receive(wire.FAULT, 0)).code == "unauthenticated"
     return admin
 
@@ -268,7 +268,9 @@ async def test_last_admin_of_an_enforced_registry_cannot_be_removed(native: Nati
     with pytest.raises(Rejected, match="only admin"):
         await admin.request("revoke", "ann")
     with pytest.raises(Rejected, match="only admin"):
-        await admin.request("allow", "ann", grants=Grants(resolve=("*",)), replaces=True)
+        await admin.request(
+            "allow", "ann", grants=Grants(resolve=("*",)), replaces=True, anyway=True
+        )
 
     await admin.request("open")
     with pytest.raises(Unauthenticated):  # The revocation closes the admin's own connection.
@@ -282,7 +284,7 @@ async def test_clients_with_tokens_survive_enforcement(native: NativeHarness) ->
     await orders.attach("s")
     await orders.register("orders", "o-1", "s")
 
-    await admin.request("enforce")
+    await admin.request("enforce", anyway=True)
 
     await orders.register("orders", "o-2", "s")
     assert not native.record("orders", "o-1").suspect
@@ -294,6 +296,6 @@ async def test_watch_ends_when_its_grant_is_removed(native: NativeHarness) -> No
     watch = pay.request(wire.WATCH, wire.Watch("orders"))
     await pay.receive(wire.SNAPSHOT, watch)
 
-    await admin.request("allow", "pay", grants=PAY_ONLY, replaces=True)
+    await admin.request("allow", "pay", grants=PAY_ONLY, replaces=True, anyway=True)
 
     assert (await pay.fault(0)).code == "denied"

@@ -108,7 +108,7 @@ async def test_session_ends_on_expiry_logout_or_rotation(
         patch.setattr(node, "wall_ms", lambda: ends_ms)
         await server.request("/api/v1/audit", 401, headers=second)
     await server.request("/api/v1/audit", headers=second)
-    await administer(server, "rotate", "vic", sha256=sha256_of("newer"))
+    await administer(server, "rotate", "vic", sha256=sha256_of("newer"), anyway=True)
     await server.request("/api/v1/audit", 401, headers=second)
 
 

@@ -79,7 +79,7 @@ def consumers(server: LocalServer) -> list[tuple[str, str]]:
 
 async def allow(server: LocalServer, name: str, grants: Grants) -> None:
     token_hash = sha256_of(token_for(name))
-    request = AccessRequest("allow", name, grants, token_hash, replaces=True)
+    request = AccessRequest("allow", name, grants, token_hash, replaces=True, anyway=True)
     await server.features.identities.handle(request)
 
 
@@ -87,7 +87,7 @@ async def secure(server: LocalServer) -> None:
     await allow(server, "ann", Grants(admin=True))
     act_as(server, "ann")
     await allow(server, "shop", Grants(resolve=("web",)))
-    await server.features.identities.handle(AccessRequest("enforce"))
+    await server.features.identities.handle(AccessRequest("enforce", anyway=True))
 
 
 async def test_drain_waits_for_the_ack(server: LocalServer) -> None:

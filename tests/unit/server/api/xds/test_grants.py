@@ -18,6 +18,7 @@ from waypost._server.api.xds.resources import CDS, EDS
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.limits import Limits
+from waypost.errors import Rejected
 
 SOTW = "StreamAggregatedResources"
 
@@ -36,7 +37,10 @@ def request(registry: Registry, request: AccessRequest) -> None:
 
 def allow(registry: Registry, name: str, grants: Grants) -> None:
     request(
-        registry, AccessRequest("allow", name, grants, sha256_of(token_for(name)), replaces=True)
+        registry,
+        AccessRequest(
+            "allow", name, grants, sha256_of(token_for(name)), replaces=True, anyway=True
+        ),
     )
 
 
@@ -62,7 +66,7 @@ def test_client_sees_only_the_services_of_its_grants(
     registry.register("pay", "p-1", 82)
     allow(registry, "ann", Grants(admin=True))
     allow(registry, "web", Grants(resolve=("pay",)))
-    request(registry, AccessRequest("enforce"))
+    request(registry, AccessRequest("enforce", anyway=True))
     stream = Stream(registry, SOTW, metadata)
 
     stream.request(CDS)
@@ -73,6 +77,8 @@ def test_client_sees_only_the_services_of_its_grants(
     stream.respond(received, "pay", "orders")
     assert ports(stream.receive()) == set()
 
+    with pytest.raises(Rejected, match="over xds and could no longer"):
+        request(registry, AccessRequest("allow", "web", Grants(), replaces=True))
     request(registry, AccessRequest("revoke", "web"))
     assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
 
@@ -80,7 +86,7 @@ def test_client_sees_only_the_services_of_its_grants(
 def test_expired_token_is_reported_as_expired(registry: Registry) -> None:
     allow(registry, "ann", Grants(admin=True))
     allow(registry, "web", Grants(resolve=("pay",)))
-    request(registry, AccessRequest("enforce"))
+    request(registry, AccessRequest("enforce", anyway=True))
     stream = Stream(registry, SOTW, ("x-consul-token", token_for("web")))
     stream.request(CDS)
     stream.receive()
@@ -102,7 +108,7 @@ def test_missing_or_unknown_token_is_unauthenticated(registry: Registry) -> None
     early.request(CDS)
     early.receive()
 
-    request(registry, AccessRequest("enforce"))
+    request(registry, AccessRequest("enforce", anyway=True))
 
     assert code_of(early) == grpc.StatusCode.UNAVAILABLE
     for metadata in ((), (("x-consul-token", "unknown"),)):
@@ -115,7 +121,7 @@ def test_new_grants_end_the_stream_and_apply_on_reconnect(registry: Registry) ->
     registry.register("orders", "o-1", 81)
     allow(registry, "ann", Grants(admin=True))
     allow(registry, "web", Grants(resolve=("pay",)))
-    request(registry, AccessRequest("enforce"))
+    request(registry, AccessRequest("enforce", anyway=True))
     metadata = ("x-consul-token", token_for("web"))
     stream = Stream(registry, SOTW, metadata)
     stream.request(EDS, "orders")
@@ -158,7 +164,7 @@ def test_other_machines_need_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     with ExitStack() as stack:
         secured = stack.enter_context(xds_registry(host="127.0.0.2", xds_tls_port=0, node=node))
         allow(secured, "ann", Grants(admin=True))
-        request(secured, AccessRequest("enforce"))
+        request(secured, AccessRequest("enforce", anyway=True))
         local = Stream(secured, SOTW, token)
         stack.callback(local.end)
         local.request(CDS)

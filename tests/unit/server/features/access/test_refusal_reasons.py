@@ -36,7 +36,7 @@ async def node(tmp_path: Path) -> AsyncIterator[LocalServer]:
 
 async def add_rule(node: LocalServer, **changes: Any) -> None:
     rule = node.node.catalog.identities.rules["prod"].as_added
-    await administer(node, "trust", rule=replace(rule, **changes), replaces=True)
+    await administer(node, "trust", rule=replace(rule, **changes), replaces=True, anyway=True)
 
 
 async def refusal_of(node: LocalServer, text: str) -> str:

@@ -62,7 +62,9 @@ def rule(tmp_path: Path) -> TrustRule:
 
 
 async def change(node: LocalServer, rule: TrustRule, **changes: Any) -> Ended:
-    return (await administer(node, "trust", rule=replace(rule, **changes), replaces=True)).ended
+    return (
+        await administer(node, "trust", rule=replace(rule, **changes), replaces=True, anyway=True)
+    ).ended
 
 
 def store_login(feed: Feed, name: str, claims: Claims) -> Outcome:

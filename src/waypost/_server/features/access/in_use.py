@@ -1,0 +1,277 @@
+"""Refuse a change of access if a client could no longer do what it does now.
+
+The check has no rule per command. It applies the commands to a copy of the access tables, and
+compares the copy with the original. If anything is lost, every node compares that loss with its
+clients. The catalog adds the registrations and locks, so they count even while their node is down.
+
+The result names the clients of all tenants. Only admins and viewers may receive it.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache, partial
+from typing import Final
+
+import msgspec
+from msgspec.structs import astuple
+
+from waypost._protocol.commands import CloseLockSession, Command, DropKey, ReadKey, Refused
+from waypost._protocol.identities import (
+    DNS,
+    IMPLIED,
+    OPERATOR,
+    WITHOUT_TOKEN,
+    Grants,
+    Identity,
+    may_register,
+)
+from waypost._protocol.key_names import quoted_key
+from waypost._protocol.wire import encode
+from waypost._server.catalog.apply import COMMANDS
+from waypost._server.catalog.history import Author
+from waypost._server.catalog.permissions import may, may_request, session_of
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
+from waypost._server.registry.auth import needs
+from waypost._server.registry.auth.needs import Need
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.registry.auth.seen_clients import NO_TLS, SeenClient, first_lines
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.views.filtered_catalog import FilteredCatalog
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Rejected, Unavailable
+
+RECONNECT_S: Final = 10
+"""How long the check waits after a node has restarted or failed.
+
+A client notices a silent node and completes its longest backoff within this time.
+"""
+
+
+class Loss(msgspec.Struct, frozen=True):
+    """The access that a change takes away."""
+
+    grants: dict[str, tuple[Grants, Grants | None]] = {}
+    """The grants of each identity that loses any, before and after. None stands for a removal."""
+    tokens: dict[bytes, str] = {}
+    """The identity of each token that ends."""
+    fingerprint: str = ""
+    ends_secret: bool = False
+    new_mode: str = ""
+
+
+class Findings(msgspec.Struct, frozen=True):
+    """The effect of a loss on the clients of one node."""
+
+    lines: list[str]
+    wait_s: float
+    """The time until the clients from before the node's restart have reconnected."""
+
+
+class InUseCheck:
+    """Finds the clients of all nodes that a change would cut off."""
+
+    def __init__(self, registry: NodeRegistry, peers: PeerChannels) -> None:
+        self._registry, self._node = registry, registry.node
+        self._clients = registry.connection_tracker.clients
+        self._restarted_ns = self._node.clock() if self._node.keys.were_stored else 0
+        self._channel = peers.channel("find clients in use", self._respond)
+
+    async def require_harmless(self, command: Command) -> None:
+        """Raise ``Rejected`` with a list of the clients if a command would cut off any."""
+        if lines := await self.cut_off_by(command):
+            raise Rejected(
+                f"This change would cut off clients: {'; '.join(lines)}. Update or stop them "
+                "first, or pass --anyway."
+            )
+
+    async def cut_off_by(self, command: Command, *, may_wait: bool = True) -> list[str]:
+        """Describe the clients that a command would cut off, other than the current one."""
+        if (loss := loss_of(self._node.catalog, command)) == Loss():
+            return []
+        findings = await self._on_all_nodes(loss)
+        if may_wait and (wait_s := max(each.wait_s for each in findings)):
+            await asyncio.sleep(wait_s)
+            findings = await self._on_all_nodes(loss)
+        lines = [line for each in findings for line in each.lines]
+        owned = list[str]()
+        async for name in cooperatively(loss.grants):
+            owned += self._owned_by(name, loss)
+        return lines + first_lines(owned)
+
+    async def _on_all_nodes(self, loss: Loss) -> list[Findings]:
+        node, body = self._node, encode(loss)
+
+        async def on_peer(name: str) -> Findings:
+            with suppress(Unavailable):
+                return msgspec.msgpack.decode(await self._channel.call(name, body), type=Findings)
+            lines = await self._disconnected(loss, name, set())
+            return Findings(first_lines(lines), self._wait_s(node.peers.last_contact_ns(name)))
+
+        others = sorted({*node.peers.serving, *node.catalog.sessions.nodes} - {node.name})
+        return [
+            *await asyncio.gather(*map(on_peer, others)),
+            await self._here(loss, PRINCIPAL.get()),
+        ]
+
+    async def _respond(self, body: bytes) -> bytes:
+        return encode(await self._here(msgspec.msgpack.decode(body, type=Loss), None))
+
+    def _wait_s(self, since_ns: int) -> float:
+        return since_ns and max(0, RECONNECT_S - (self._node.clock() - since_ns) / 1e9)
+
+    async def _here(self, loss: Loss, author: Principal | None) -> Findings:
+        sessions = set[str]()
+
+        def is_other(principal: Principal | None, *_: str) -> bool:
+            sessions.add(principal.session if principal else "")
+            return principal is None or principal is not author
+
+        lines, is_lost = list[str](), cache(partial(self._is_lost, loss))
+        async for client in cooperatively(
+            [*self._clients.select(is_other), *self._clients.of_dns()]
+        ):
+            if effect := self._effect_on(client, loss, is_lost):
+                lines.append(f"{self._clients.describe(client)} and {effect}")
+        lines += await self._disconnected(loss, self._node.name, sessions)
+        return Findings(first_lines(lines), self._wait_s(self._restarted_ns))
+
+    def _effect_on(
+        self, client: SeenClient, loss: Loss, is_lost: Callable[[str, Need], bool]
+    ) -> str:
+        if (loss.new_mode == "enforced" and self._clients.is_unsecured(client)) or (
+            loss.new_mode and client.insecure_reason == NO_TLS
+        ):
+            return "would be refused"
+        if loss.fingerprint and client.fingerprint == loss.fingerprint:
+            return "uses the previous fingerprint"
+        if loss.ends_secret and client.identity == OPERATOR:
+            return "uses the cluster secret"
+        if client.token_hash in loss.tokens:
+            return "uses a token that ends"
+        if client.identity not in loss.grants or client.needs is None:
+            return ""
+        return _effect(client.identity, client.needs.all(), loss, is_lost)
+
+    async def _disconnected(self, loss: Loss, node: str, connected: set[str]) -> list[str]:
+        """Describe the providers that may return to a node with any of their credentials."""
+        catalog, lines = self._node.catalog, list[str]()
+        names = set(catalog.identities.by_name if loss.fingerprint else loss.tokens.values())
+        async for name in cooperatively(names):
+            prefix = session_of(name, "")
+            sessions = (
+                catalog.sessions.find(each)
+                for kind, each in catalog.owners.resources_of(name)
+                if kind == SESSION and each.startswith(prefix) and each not in connected
+            )
+            if any(each and each.node == node and each.held for each in sessions):
+                lines.append(
+                    f"{name} has lost its connection to {node}, and may be unable to return"
+                )
+        return lines
+
+    def _owned_by(self, name: str, loss: Loss) -> Iterator[str]:
+        catalog = self._node.catalog
+        held: set[Need] = {
+            (needs.LOCK, each) if kind == LOCK_SESSION else (needs.REGISTER, kind)
+            for kind, each in catalog.owners.resources_of(name)
+            if kind == LOCK_SESSION or kind in catalog.services.by_name
+        }
+        if held and (effect := _effect(name, sorted(held), loss, partial(self._is_lost, loss))):
+            yield f"{name} has instances or locks and {effect}"
+
+    def _is_lost(self, loss: Loss, identity: str, need: Need) -> bool:
+        (action, name), across = need, self._registry.unfiltered.across_sites()
+        parts: list[Need] = [need]
+        if action == needs.LIST:
+            parts = [(needs.RESOLVE, each) for each in across.catalog.service_names()]
+        elif action == needs.READ_KEYS:
+            keys = [name, *(pair.key for pair in self._node.catalog.keys.under(name))]
+            parts = [(needs.READ_KEY, key) for key in keys]
+        before, after = (
+            FilteredCatalog(across, Identity(identity, grants or Grants(), 0))
+            for grants in loss.grants[identity]
+        )
+        return any(not _allows(after, part) and _allows(before, part) for part in parts)
+
+
+def _effect(
+    identity: str, used: list[Need], loss: Loss, is_lost: Callable[[str, Need], bool]
+) -> str:
+    before, after = loss.grants[identity]
+    if after is None:
+        return "would be revoked"
+    # The client's names would stand for other services and keys, whatever the grants allow.
+    if before.namespace != after.namespace:
+        return "would move to another namespace"
+    for action, name in used:
+        if is_lost(identity, (action, name)):
+            is_key = action in (needs.READ_KEY, needs.READ_KEYS, needs.WRITE_KEY)
+            shown = quoted_key(name) if is_key else name and repr(name)
+            return f"could no longer {action[1]} {shown}".rstrip()
+    return ""
+
+
+def _allows(catalog: FilteredCatalog, need: Need) -> bool:
+    identity, (action, name) = catalog.identity, need
+    match action:
+        case needs.RESOLVE:
+            return catalog.allows(name)
+        case needs.REGISTER:
+            return identity.grants.admin or may_register(identity.grants, name)
+        case needs.READ_KEY:
+            return may(identity, ReadKey(name))
+        case needs.WRITE_KEY:
+            return may(identity, DropKey(name))
+        case needs.LOCK:
+            return may(identity, CloseLockSession(name))
+        case _:
+            return may_request(identity, action[0], name)
+
+
+def loss_of(before: Catalog, command: Command) -> Loss:
+    """Return the access that an admin's command would take away, without changing the catalog."""
+    after = Catalog(version=before.version)
+    after.now_ms, after.serial, after.trust = before.now_ms, before.serial, before.trust
+    after.identities = before.identities.copy()
+    after.declarations.sources = dict(before.declarations.sources)
+    after.declarations.services = dict(before.declarations.services)
+    after.declarations.namespaces = dict(before.declarations.namespaces)
+    after.services.author = Author("", OPERATOR, "")
+    if isinstance(COMMANDS[type(command)](after, command), Refused):
+        return Loss()  # The write will report the reason.
+    old, new = before.identities, after.identities
+    new_mode = "" if after.mode == before.mode else after.mode
+    grants = dict[str, tuple[Grants, Grants | None]]()
+    for name in {DNS, *old.by_name}:
+        if new_mode or old.by_name.get(name) is not new.by_name.get(name):
+            had, has = _grants_in(before, name), _grants_in(after, name)
+            if had is not None and (has is None or not _includes(has, had)):
+                grants[name] = had, has
+    return Loss(
+        grants,
+        {each: name for each, name in old.by_token_hash.items() if each not in new.by_token_hash},
+        fingerprint="" if after.trust.previous else before.trust.previous,
+        ends_secret=bool(after.trust.previous and not before.trust.previous),
+        new_mode=new_mode,
+    )
+
+
+def _grants_in(catalog: Catalog, name: str) -> Grants | None:
+    """Return the grants that limit an identity in the catalog's mode, or None if it is gone."""
+    identity = catalog.identities.by_name.get(name) or IMPLIED.get(name)
+    if identity is None or identity.is_revoked:
+        return None
+    if catalog.mode == "open" or (catalog.mode == "mixed" and name in WITHOUT_TOKEN):
+        return Grants(admin=True, namespace=identity.grants.namespace)
+    return identity.grants
+
+
+def _includes(new: Grants, old: Grants) -> bool:
+    """Return True if the new grants have the namespace, patterns and roles of the old ones."""
+    return new.namespace == old.namespace and all(
+        has >= had if isinstance(had, bool | str) else set(has) >= set(had)
+        for has, had in zip(astuple(new), astuple(old), strict=True)
+    )

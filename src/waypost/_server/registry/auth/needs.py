@@ -1,0 +1,90 @@
+"""Record the permissions that clients have used, for the check in ``features/access/in_use``.
+
+Recording is part of every permission check, so it only adds to a set. Registrations and locks are
+not recorded, because the catalog has their owners.
+"""
+
+from typing import Final
+
+from waypost._protocol import wire
+from waypost._protocol.commands import (
+    CheckKey,
+    Command,
+    DropKey,
+    Operation,
+    PutKey,
+    ReadKey,
+    ReportCheck,
+    SetHealth,
+    Transact,
+)
+from waypost.model import ServiceName
+
+Action = tuple[int, str]
+"""The kind of a native request, or a negative number for other actions, and a verb phrase."""
+Need = tuple[Action, str]
+"""An action, and the name of its service, machine or key if it has one."""
+
+RESOLVE: Final = wire.RESOLVE, "resolve"
+UPDATE: Final = wire.DRAIN, "update"
+LIST: Final = -1, "list the same services"
+REGISTER: Final = -2, "register"
+READ_KEY: Final = -3, "read the key"
+READ_KEYS: Final = -4, "read the keys under"
+WRITE_KEY: Final = -5, "write the key"
+LOCK: Final = -6, "hold the lock session"
+
+NEEDS_MAX: Final = 256
+"""The number of services, and of other needs, that are recorded for a client. It limits memory."""
+_NAME_CHARS_MAX: Final = 1_024
+"""The longest name that is recorded. A read can name a service or key that cannot exist."""
+
+
+class Needs:
+    """The permissions that one connection, or all HTTP requests of one identity, have used."""
+
+    __slots__ = ("__weakref__", "_earlier", "_others", "resolved")
+
+    def __init__(self) -> None:
+        self.resolved: dict[ServiceName, None] = {}
+        self._others: dict[Need, None] = {}
+        self._earlier: dict[Need, int] = {}
+        """The time at which ``expire`` has last found each need."""
+
+    def add(self, action: Action, name: str = "") -> None:
+        if len(name) > _NAME_CHARS_MAX:
+            return
+        if action is not RESOLVE:
+            if len(self._others) < NEEDS_MAX:
+                self._others[action, name] = None
+        elif len(self.resolved) < NEEDS_MAX:
+            self.resolved[name] = None
+        else:
+            self._others[LIST, ""] = None
+
+    def add_command(self, command: Command | Operation) -> None:
+        if isinstance(command, (PutKey, DropKey)):
+            self.add(WRITE_KEY, command.key)
+        elif isinstance(command, (ReadKey, CheckKey)):
+            self.add(READ_KEY, command.key)
+        elif isinstance(command, (SetHealth, ReportCheck)):
+            self.add(UPDATE, command.service)
+        elif isinstance(command, Transact):
+            for each in command.operations:
+                self.add_command(each)
+
+    def all(self) -> list[Need]:
+        return [*self._latest(), *self._earlier]
+
+    def expire(self, now_ns: int, since_ns: int) -> None:
+        """Forget the needs that were last recorded before ``since_ns``."""
+        kept = dict.fromkeys(self._latest(), now_ns)
+        for need, at_ns in self._earlier.items():
+            # The APIs serve an unchanged list from a cache, without a new permission check.
+            is_list = need[0] in (LIST, READ_KEYS)
+            if (is_list or at_ns > since_ns) and len(kept) < 2 * NEEDS_MAX:
+                kept.setdefault(need, at_ns)
+        self.resolved, self._others, self._earlier = {}, {}, kept
+
+    def _latest(self) -> list[Need]:
+        return [*((RESOLVE, name) for name in self.resolved), *self._others]

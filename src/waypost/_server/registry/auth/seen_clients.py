@@ -1,0 +1,164 @@
+"""List the clients that use a node: those that are connected, and those that have polled recently.
+
+A client with a connection of its own counts until the connection closes, so a finished command does
+not count. An HTTP or DNS client never reports that it has stopped, so it counts for ``RECENT_S``.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+from waypost._protocol.identities import ANYONE, DNS, IMPLIED, LOCAL
+from waypost._protocol.ip import is_loopback
+from waypost._server.registry.auth.needs import RESOLVE, Needs
+from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.node import Node
+from waypost.model import ServiceName, namespace_of, qualified
+
+HTTP: Final = "http"
+NO_TOKEN: Final = "without a token"
+NO_TLS: Final = "without TLS"
+RECENT_S: Final = 70
+"""How long a polling client counts after its last request.
+
+The value must exceed the longest polling interval, which is Prometheus's minute.
+"""
+_BLOCKING_S: Final = 660
+"""How long needs last while their identity has a request open. It covers a blocking query."""
+_EXPIRE_EVERY_NS: Final = 5_000_000_000
+"""How often old entries are removed. Each removal scans all connections."""
+_RECENT_MAX: Final = 4_096
+"""The maximum number of polling clients, so that a network scan cannot exhaust memory."""
+_SHOWN_MAX: Final = 20
+"""The maximum number of clients in a message, which keeps the message readable."""
+
+
+class Connection(Protocol):
+    """The attributes of ``ClientInfo`` that describe a client."""
+
+    address: str
+    protocol: str
+    insecure_reason: str
+    fingerprint: str
+    principal: Principal | None
+    transport: asyncio.BaseTransport | None
+
+
+class SeenClient(NamedTuple):
+    """The credentials of a client, and the permissions that it has used."""
+
+    identity: str
+    token_hash: bytes
+    address: str
+    protocol: str
+    insecure_reason: str = ""
+    fingerprint: str = ""
+    needs: Needs | None = None
+
+
+class SeenClients:
+    """The clients of one node."""
+
+    def __init__(self, node: Node, present: Iterable[Connection], clock: Callable[[], int]) -> None:
+        """``present`` is a live collection of the open connections."""
+        self._node, self._present, self._clock = node, present, clock
+        self._recent: dict[tuple[str, str, str, bytes], tuple[int, Principal | None]] = {}
+        self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
+        self._dns = Needs()
+        self.dns_lookups: dict[tuple[ServiceName, ...], str] = {}
+        """The services of the latest DNS queries, each with the namespace of its client."""
+        self._expired_ns = clock()
+        node.on_tick.append(self._expire)
+
+    def http_needs_of(self, identity: str) -> Needs:
+        """Return the record for all HTTP requests of an identity, which also share a view."""
+        return self._http_needs.get(identity) or self._http_needs.setdefault(identity, Needs())
+
+    def remember(self, client: Connection) -> None:
+        """Record a request of a client that may disconnect until its next one."""
+        principal, recent = client.principal, self._recent
+        token_hash = b"" if principal is None else principal.sha256
+        key = client.address, client.protocol, client.insecure_reason, token_hash
+        if recent.pop(key, None) is None:
+            # The first use of a newer token at an address shows that the client has switched.
+            for older in () if principal is None else principal.identity.credentials:
+                if older.sha256 == token_hash:
+                    break
+                recent.pop((*key[:3], older.sha256), None)
+            if len(recent) >= _RECENT_MAX:
+                del recent[next(iter(recent))]
+        recent[key] = self._clock(), principal
+
+    def select(self, is_wanted: Callable[[Principal | None, str, str], object]) -> list[SeenClient]:
+        """Return the clients whose principal, insecure reason and fingerprint pass a filter."""
+        since_ns = self._clock() - RECENT_S * 1_000_000_000
+        return [
+            _seen(c.principal, c.address, c.protocol, c.insecure_reason, c.fingerprint)
+            for c in self._present
+            if is_wanted(c.principal, c.insecure_reason, c.fingerprint)
+            and (c.principal or c.insecure_reason)
+            and not (c.transport and c.transport.is_closing())
+        ] + [
+            _seen(principal, address, protocol, reason, "")
+            for (address, protocol, reason, _), (at_ns, principal) in self._recent.items()
+            if at_ns > since_ns and is_wanted(principal, reason, "")
+        ]
+
+    def of_dns(self) -> Iterator[SeenClient]:
+        """Yield one client for all recent DNS queries, if there were any."""
+        self._collect_dns()
+        if self._dns.all():
+            yield SeenClient(DNS, b"", "any address", DNS, needs=self._dns)
+
+    def is_unsecured(self, client: SeenClient) -> bool:
+        """Return True if a client lacks the token or the TLS that enforced mode requires of it."""
+        if client.insecure_reason == NO_TOKEN and is_loopback(client.address):
+            return LOCAL not in self._node.catalog.identities.by_name
+        return bool(client.insecure_reason)
+
+    def describe(self, client: SeenClient) -> str:
+        return (
+            f"{client.identity} at {client.address} connects to {self._node.name} over "
+            f"{client.protocol} {client.insecure_reason}"
+        ).rstrip()
+
+    def _collect_dns(self) -> None:
+        own = self._node.catalog.identities.by_name.get(DNS, IMPLIED[DNS]).grants.namespace
+        for services, namespace in self.dns_lookups.items():
+            # An agent applies the grants of ``dns`` in its own namespace.
+            for name in services:
+                is_own = namespace_of(name) == namespace
+                short = name.removeprefix(f"{namespace}/")
+                self._dns.add(RESOLVE, qualified(short, own) if is_own else name)
+        self.dns_lookups.clear()
+
+    def _expire(self) -> None:
+        now_ns = self._clock()
+        if now_ns - self._expired_ns < _EXPIRE_EVERY_NS:
+            return
+        self._expired_ns, since_ns = now_ns, now_ns - RECENT_S * 1_000_000_000
+        self._recent = {key: seen for key, seen in self._recent.items() if seen[0] > since_ns}
+        self._collect_dns()
+        self._dns.expire(now_ns, since_ns)
+        if self._http_needs:
+            busy = {c.principal.needs for c in self._present if c.protocol == HTTP and c.principal}
+            for needs in self._http_needs.values():
+                kept_s = _BLOCKING_S if needs in busy else RECENT_S
+                needs.expire(now_ns, now_ns - kept_s * 1_000_000_000)
+
+
+def _seen(
+    principal: Principal | None, address: str, protocol: str, reason: str, fingerprint: str
+) -> SeenClient:
+    if principal is None:
+        return SeenClient(ANYONE, b"", address, protocol, reason, fingerprint)
+    name, token_hash = principal.identity.name, principal.sha256
+    return SeenClient(name, token_hash, address, protocol, reason, fingerprint, principal.needs)
+
+
+def first_lines(lines: Iterable[str]) -> list[str]:
+    """Return the first of the distinct lines in sorted order, and count the others."""
+    distinct = sorted(set(lines))
+    more = len(distinct) - _SHOWN_MAX
+    return distinct if more <= 0 else [*distinct[:_SHOWN_MAX], f"and {more} more"]
