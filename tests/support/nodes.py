@@ -109,6 +109,8 @@ async def running_server(
         if server.is_running:
             await server.stop()
     assert not server.fatal_errors
+    # The node survives these bugs, so the test would not notice them otherwise.
+    assert not [n for n in server.node.problems.crashes if n.startswith(("callback", "watcher"))]
 
 
 @contextmanager

@@ -412,7 +412,7 @@ def check_data(directory: Path) -> Finding:
             "backup. Run 'waypost snapshot inspect' for details.",
         )
     if found.damage:
-        return Finding("data", "note", text)
+        return Finding("data", "bad" if found.failed_entry else "note", text)
     return Finding("data", "good", text)
 
 

@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 @click.option(
     "--accept-data-loss",
     is_flag=True,
-    help="Skip the confirmation prompt. Writes stored only on the lost nodes are discarded.",
+    help="Skip the confirmation prompt. The writes after the last retained entry are lost.",
 )
 @json_option
 def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss: bool) -> int:
-    """Recover a cluster that has permanently lost quorum.
+    """Recover a cluster that has permanently lost quorum, or cannot apply a log entry.
 
     Stop all surviving nodes, back up their data directories, and pass the directories as arguments.
     The command shows the state of each node and the possible data loss, and prompts for
@@ -59,9 +59,7 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
         )
     agreed = accept_data_loss
     if not agreed and is_for_people and sys.stdin.isatty():
-        agreed = _confirm(
-            "Recover the cluster and discard any writes stored only on the lost nodes?"
-        )
+        agreed = _confirm("Recover the cluster and discard these writes?")
     if agreed:
         force(recovery)
     if not is_for_people:
@@ -108,6 +106,7 @@ def _row(survivor: "Survivor") -> list[str]:
 def _warnings(recovery: "Recovery") -> list[str]:
     last = recovery.last
     lines = [
+        *recovery.failure,
         (
             f"All entries up to {last} will be retained. Entries up to {recovery.surely} are known "
             "to be committed."
@@ -123,7 +122,7 @@ def _warnings(recovery: "Recovery") -> list[str]:
         f"{output.count_text(each.dropped, 'entry', 'entries')} that only {each.path} has will be "
         "discarded."
         for each in recovery.survivors
-        if each.dropped
+        if each.dropped and not recovery.failure
     ]
     if not recovery.is_needed:
         lines.append(

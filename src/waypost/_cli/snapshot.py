@@ -186,7 +186,7 @@ def inspect(path: Path) -> int:
             output.print_json(directory)
         damaged = bool(directory.unreadable or directory.is_suspect or directory.contents is None)
         damaged = damaged or any(each.damage for each in directory.snapshots)
-        return exits.DAMAGED if damaged else exits.OK
+        return exits.DAMAGED if damaged or directory.failed_entry else exits.OK
     found, contents = inspect_snapshot(path)
     if output.is_for_people():
         output.print_table(("", str(path)), _snapshot_rows(found, contents))

@@ -336,6 +336,7 @@ class Server:
                 site=config.datacenter.lower(),
                 keys_bytes_max=config.keys_bytes_max,
                 silent_hold_ms=config.silent_hold_ms,
+                shut_out=config.shut_out,
                 runs_scripts=config.check_scripts,
                 collects_traffic=config.traffic,
                 has_users_certificate=config.tls_files is not None,

@@ -82,6 +82,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The networks that health checks may connect to, or None for the default."""
     check_scripts: bool = False
     """Whether health checks may run scripts on this node."""
+    shut_out: tuple[str, ...] = ()
+    """The identities, addresses and commands whose writes the node refuses."""
     traffic: bool = True
     """Whether the node accepts traffic reports."""
     backup_dir: Path | None = None

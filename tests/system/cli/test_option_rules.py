@@ -17,7 +17,7 @@ REVIEWED = """
 serve: --config --name --memory --host --native-port --http-port --insecure --cluster --join
     --learner --engine --advertise --backup-dir --backup-every --dns-port --dns-ttl --dns-forward
     --datacenter --site --domain --mcp-a2a-domain --keys-max --without --public-name --https-port
-    --silent-hold
+    --silent-hold --shut-out
     --xds-tls-port --tls-cert --tls-key --dns-tls-port --client-ca --proxy-from
     --allow-query-token --limit --xds-port --check-allow --check-scripts --traffic --etcd
     --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user --etcd-password-file

@@ -59,6 +59,18 @@ def test_procedures_work_on_secured_cluster(scenario: str, tmp_path: Path) -> No
         pytest.fail(FAILED + result.out.partition(FAILED)[2], pytrace=False)
 
 
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "engine",
+    ["raft", *(pytest.param(e, marks=pytest.mark.prove) for e in ("paxos", "etcd", "switched"))],
+)
+def test_runbook_recovers_from_a_failed_entry(engine: str, tmp_path: Path) -> None:
+    result = run_in_namespace("tests.system.procedures.failed_entry", engine, tmp_path)
+    print(result.out)
+
+    assert result.code == 0
+
+
 @pytest.mark.parametrize("page", TRIALS)
 def test_guide_works_on_one_machine(page: str, tmp_path: Path) -> None:
     result = run_in_namespace("tests.system.procedures.one_machine", page, tmp_path)

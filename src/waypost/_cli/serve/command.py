@@ -192,7 +192,7 @@ def _address_text(text: str) -> str:
     "--accept-data-loss",
     is_flag=True,
     help="Start even if the log is corrupt or etcd was restored from a backup. Unreadable "
-    "data is discarded.",
+    "data is discarded. With --etcd, so is the log from an entry that cannot be applied.",
 )
 @click.option("-v", "--verbose", count=True, help="Include debug messages in the log.")
 @click.option(
@@ -397,6 +397,7 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
 
     raise_files_max()
     await server.start()
+    asyncio.get_running_loop().set_exception_handler(server.node.problems.handle_loop_error)
     signals.on_signals(signals.STOP, stop)
     tune_gc()
     scheduler().reset_stalls()  # Loading the data is not a stall, because no client was served.

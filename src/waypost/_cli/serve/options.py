@@ -36,6 +36,10 @@ def read_address(text: str) -> tuple[str, int]:
         ) from None
 
 
+def _names(text: str) -> tuple[str, ...]:
+    return tuple(filter(None, text.split(",")))
+
+
 def _apis(text: str) -> set[str]:
     closed = set(filter(None, text.split(",")))
     if unknown := sorted(closed.difference(OPTIONAL_APIS)):
@@ -297,6 +301,14 @@ API_OPTIONS: Final = (
         "open registry, this lets any local user run commands as the registry's user "
         "through the HTTP port. A secured registry accepts script checks only through "
         "its Unix socket.",
+    ),
+    click.option(
+        "--shut-out",
+        type=_names,
+        default="",
+        metavar="NAME[,NAME]",
+        help="Refuse the writes of these identities, IP addresses or commands, as the error of a "
+        "failed log entry names them.",
     ),
     click.option(
         "--traffic/--no-traffic",

@@ -82,14 +82,28 @@ from waypost._server.catalog import (
 from waypost._server.catalog import identities as identity_table
 from waypost._server.catalog import instances as instance_commands
 from waypost._server.catalog.deduplication import EXPIRY_MS
+from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.ownership import release_removed_keys, run_as_owner
 from waypost._server.catalog.state import Applied, Catalog
 
 
 def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
-    """Apply the log entry at ``index`` to the catalog, and return its outcomes and changes."""
+    """Apply the log entry at ``index`` to the catalog, and return its outcomes and changes.
+
+    Raises:
+        FailedEntry: A bug has left the entry partly applied.
+    """
     assert index > catalog.revision, (index, catalog.revision)
+    try:
+        return _apply_entry(catalog, index, batch)
+    except FailedEntry:
+        raise
+    except Exception as error:  # No single command has failed, so name all of them.
+        raise FailedEntry(index, batch.parts, error) from error
+
+
+def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     catalog.revision = index
     before_ms, wall_before_ms = catalog.now_ms, catalog.wall_ms
     if batch.stamp_ms > catalog.now_ms:
@@ -132,7 +146,10 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
         catalog.services.author = Author(protocol, acts_for.name, acts_for.address)
         for command in commands:  # In Python 3.11, a comprehension would cost a call per write.
             run = COMMANDS[type(command)]
-            outcomes.append(refused or run_as_owner(catalog, acts_for, command, run))
+            try:
+                outcomes.append(refused or run_as_owner(catalog, acts_for, command, run))
+            except Exception as error:
+                raise FailedEntry(catalog.revision, [[acts_for, command]], error) from error
         catalog.applied.attributed.append((acts_for, commands, outcomes))
         return outcomes
     catalog.services.author, refused = Author(protocol), None
@@ -140,7 +157,10 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
         refused = catalog.identities.refusal(commands, is_mixed=catalog.trust.is_secured)
     for command in commands:
         run = COMMANDS[type(command)]
-        outcomes.append(refused or run(catalog, command))
+        try:
+            outcomes.append(refused or run(catalog, command))
+        except Exception as error:
+            raise FailedEntry(catalog.revision, [[command]], error) from error
     return outcomes
 
 

@@ -1,8 +1,9 @@
-"""Recover a cluster that has permanently lost a majority of its members.
+"""Recover a cluster that has permanently lost a majority of its members, or cannot apply an entry.
 
 This is a last resort, and all nodes must be stopped first. Recovery selects the most up-to-date log
 among the surviving data directories, comparing the epoch, the ballot of the last entry and the
-length. That log contains every entry that any survivor knows to be committed.
+length. That log contains every entry that any survivor knows to be committed. It is cut before
+the first entry that cannot be applied.
 
 A *forced epoch* is then written to the directories of the survivors that have exactly this log, and
 they become its members. The epoch has a higher number than all earlier ones and a new lineage, so
@@ -19,11 +20,12 @@ from pathlib import Path
 import msgspec
 
 from waypost._consensus.core.contract import NO_BALLOT, HardState, Write
-from waypost._consensus.core.entry import KIND_SEAL, Ballot, Entry, Index
+from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, Ballot, Entry, Index
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
+from waypost._server.catalog.failed_entry import describe_loss
 from waypost._server.cluster.inspection import Inspection, inspect_directory, is_alone
 from waypost.errors import CorruptData, Invalid
 
@@ -60,6 +62,8 @@ class Recovery(msgspec.Struct, frozen=True):
     This is always True for the etcd engine, because the data directories do not show whether the
     etcd cluster is still available.
     """
+    failure: list[str]
+    """The lines that describe a failed entry and the writes that are discarded with it, if any."""
 
 
 def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
@@ -97,12 +101,17 @@ def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
     alive = sum(nid in now.members for nid in (each.node for _, each in found))
     commits = [each.boot.hard.commit for _, each in found]
     surely = last if is_alone(now) else min(max(commits), last)
+    failure: list[str] = []
+    if best.directory.failed_entry == last + 1:
+        lost = (each for each in best.boot.entries if each.index > last and each.kind == KIND_BATCH)
+        failure = best.directory.damage + describe_loss(e.payload for e in lost if e.payload)
     return Recovery(
         survivors=survivors,
         epoch=epoch,
         last=last,
         surely=surely,
-        is_needed=2 * alive <= len(now.members) or now.engine == "etcd",
+        is_needed=2 * alive <= len(now.members) or now.engine == "etcd" or bool(failure),
+        failure=failure,
     )
 
 
@@ -176,12 +185,13 @@ def _newest_number(found: Inspection) -> int:
 def _last_retained(best: Inspection) -> Index:
     """Return the index of the last log entry that the recovery keeps.
 
-    If the log has a ``Seal`` entry that ends the current epoch, return the index of that entry.
-    Otherwise, return the last index of the log.
+    The log ends before a failed entry, or with a ``Seal`` entry that ends the current epoch.
     """
     epoch = best.boot.epoch
     assert epoch is not None
     for entry in best.boot.entries:
+        if entry.index == best.directory.failed_entry:
+            return entry.index - 1
         if entry.kind == KIND_SEAL and entry.ballot.epoch == epoch.number:
             return entry.index
     return best.directory.last

@@ -21,8 +21,10 @@ from waypost._consensus.storage.snapshots import SnapshotInfo, chunks_of, read_s
 from waypost._protocol.commands import decode_batch
 from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.catalog.snapshot_format import digest, load
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.writes.errors import unapplied
 from waypost.errors import CorruptData, Invalid, WaypostError
 
 
@@ -98,6 +100,8 @@ class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
 
     The value is None if there are no such entries or if they cannot be read.
     """
+    failed_entry: Index = 0
+    """The first entry that cannot be applied, or 0. ``contents`` is then the state before it."""
 
 
 class Inspection(msgspec.Struct, frozen=True):
@@ -139,8 +143,13 @@ def inspect_directory(path: Path) -> Inspection:
     boot, notes = _boot(disk, cluster, node, newest)
     log_bytes = sum(map(disk.bytes_of, logs))
     contents = whole = None
+    failed_entry = 0
     try:
         contents, whole = _states(disk, boot, file)
+    except FailedEntry as error:
+        notes.append(error.message)
+        failed_entry = error.index
+        contents = contents_of(catalog_at(disk, file, boot, failed_entry - 1))
     except WaypostError as error:
         notes.append(error.message)
     last = boot.entries[-1] if boot.entries else None
@@ -163,6 +172,7 @@ def inspect_directory(path: Path) -> Inspection:
         damage=[*damage, *notes],
         contents=contents,
         whole=whole,
+        failed_entry=failed_entry,
     )
     return Inspection(directory, boot, cluster, node)
 
@@ -187,7 +197,10 @@ def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalo
         if entry.index > upto:
             break
         if entry.kind == KIND_BATCH and len(entry.payload):
-            apply_entry(catalog, entry.index, decode_batch(entry.payload))
+            try:
+                apply_entry(catalog, entry.index, decode_batch(entry.payload))
+            except msgspec.MsgspecError as error:
+                raise unapplied(entry.index - 1, error) from None
     return catalog
 
 

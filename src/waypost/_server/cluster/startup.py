@@ -52,6 +52,7 @@ from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
 from waypost._server.engine.etcd.layout import keys_of
 from waypost._server.engine.etcd.log_setup import find_epoch
 from waypost._server.engine.etcd.preflight import require_private
+from waypost._server.engine.etcd.recovery import discard_failed_entry
 from waypost._server.engine.etcd.restores import read_registry_id
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.member_time import MemberTime
@@ -189,12 +190,11 @@ async def _open_over_etcd(
     if config.must_be_secured:
         await require_private(etcd, "start this node with --insecure")
     with contextlib.closing(EtcdClient(etcd)) as client:
-        cluster, epoch = await find_epoch(
-            client,
-            etcd.prefix,
-            may_create=not (config.must_be_secured or config.secret_file),
-            accept_restored=config.accept_data_loss,
-        )
+        may_create = not (config.must_be_secured or config.secret_file)
+        find = partial(find_epoch, client, etcd.prefix, may_create=may_create)
+        if config.accept_data_loss:
+            await discard_failed_entry(client, etcd.prefix, *await find(), config.name)
+        cluster, epoch = await find(accept_restored=config.accept_data_loss)
         registry_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
     node = new_node(registry_id or f"{epoch.lineage:016x}", Catalog(version=V1))
     # A new id for every process lets the peers distinguish it from an earlier one with this name.

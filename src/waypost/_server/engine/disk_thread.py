@@ -35,6 +35,8 @@ _SPACE_CHECK_INTERVAL_S: Final = 0.5
 
 The interval is short enough for writes to resume soon after space is freed, but avoids a busy loop.
 """
+_WAIT_S: Final = 2.0
+"""How long a failing node waits for its last writes. A hung disk must not keep it from exiting."""
 _Job = Callable[[], None]
 Ts = TypeVarTuple("Ts")
 
@@ -102,6 +104,12 @@ class DiskThread:
 
         self._queue.put(perform)
         await done
+
+    def wait(self) -> None:
+        """Block the event loop until the queued writes are done, so that nothing else can run."""
+        done = threading.Event()
+        self._queue.put(done.set)
+        done.wait(_WAIT_S)
 
     async def stop(self) -> None:
         """Flush the queued writes and stop the thread."""

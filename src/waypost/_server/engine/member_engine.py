@@ -16,6 +16,7 @@ from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
 from waypost._protocol.problems import NodeProblem
+from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
 from waypost._server.engine.member_time import Alarm, MemberTime
@@ -86,6 +87,7 @@ class MemberEngine:
         self._peers: LogPeers | None = None
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run whenever ``members`` or ``peers`` may have changed."""
+        self.on_failed_entry: Callable[[FailedEntry], None] | None = None
         self._fresh_ns, self._fresh_at_ns = member.fresh, time_of_member.now
         self._driver = Driver(member, self, sink, applied=applied, pump=self._pump)
         self._changes: dict[int, asyncio.Future[None]] = {}
@@ -544,14 +546,21 @@ class MemberEngine:
 
         Skipping the entry would make this node's state differ from the state on the other nodes.
         """
-        self.fail(unapplied(self._driver.applied, error))
+        try:
+            if self._disk is not None:
+                self._disk.wait()  # A recovery needs the entries that only others had stored.
+            if isinstance(error, FailedEntry) and self.on_failed_entry is not None:
+                self.on_failed_entry(error)
+        finally:
+            self.fail(unapplied(self._driver.applied, error))
 
     def fail(self, error: BaseException) -> None:
         """Stop the node permanently after an unrecoverable error, such as a failed fsync."""
         if self._failure is None:
             self._failure, self._is_stopping = error, True
             self._driver.is_over = True
-            log.critical("Stopping this node after a fatal error: %s", error)
+            cause = error.__cause__ if isinstance(error, FailedEntry) else None
+            log.critical("Stopping this node after a fatal error: %s", error, exc_info=cause)
             self._sink.ended(self._refusal())
             self._on_fatal(error)
 

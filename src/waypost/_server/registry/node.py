@@ -74,7 +74,8 @@ class Node:
         self.wall_ms = wall_ms
         self.catalog = catalog
         self.replica = Replica(catalog)
-        self.observers = Observers(catalog, clock())
+        self.problems = Problems(clock())
+        self.observers = Observers(catalog, self.problems, clock())
         self.startup = Startup(clock())
         self.writes = WriteQueue(
             self.replica, clock, wall_ms, asyncio.get_running_loop(), self._send_frame
@@ -92,7 +93,6 @@ class Node:
         """Callbacks that run as part of the node's periodic work."""
         self.on_stop: list[Callable[[], None]] = []
         """Callbacks that run when the node begins to stop, while its peers are still connected."""
-        self.problems = Problems(clock())
         self.peers: PeerNodes
         """The other nodes. They depend on this node, so ``start`` receives them."""
         self.liveness = Liveness(
@@ -115,11 +115,13 @@ class Node:
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
-        self.ticker = Ticker(self.tick, lambda late_ns: self.liveness.stalled(late_ns, clock()))
+        self.ticker = Ticker(
+            lambda: self.problems.guard(self.tick),
+            lambda late_ns: self.liveness.stalled(late_ns, clock()),
+        )
         self.commands_applied = 0
         self.problems.add_readiness(self._readiness_problems)
         self.problems.add_readiness(self.restore.problems)
-        self.problems.add(self.ticker.problems)
         if self.audit_trail is not None:
             self.problems.add(self.audit_trail.problems)
 
@@ -138,6 +140,10 @@ class Node:
         self.startup = Startup(
             self.startup.started_ns, waits_until_secured, bootstraps_secured, self.revision
         )
+        self.writes.shut_out = self.settings.shut_out
+        if self.settings.shut_out:
+            text = "This node refuses some writes. Remove --shut-out once the bug is fixed."
+            self.problems.add_permanent(NodeProblem("ComponentDown", "warning", text, "shut-out"))
         self.freshness.start(engine)
         if self.audit_trail is not None:
             self.audit_trail.resume(engine.member_status.last)
@@ -161,7 +167,7 @@ class Node:
         elif self.writes.reserve is None:
             self.writes.reserve = Reserve(engine.has_room)
         if self.writes.changed(engine):
-            self.liveness.leads(self.clock())
+            self.problems.guard(self.liveness.leads, self.clock())
 
     async def hand_over(self) -> None:
         """Transfer leadership before a planned shutdown, so that the cluster needs no election.
@@ -177,7 +183,7 @@ class Node:
         self.is_stopping = True
         self.liveness.stop()
         for callback in self.on_stop:
-            callback()
+            self.problems.guard(callback)
         self.ticker.stop()
         if self._engine is not None:
             self.writes.flush()
@@ -218,9 +224,10 @@ class Node:
         applied = self.replica.committed(index, payload, request_id)
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied)
-        self.liveness.applied(applied)
+        if not self.problems.guard(self.liveness.applied, applied):
+            self.problems.guard(self.liveness.reconcile, self.clock())
         if applied.attributed and self.audit_trail is not None:
-            self.audit_trail.applied(index, applied)
+            self.problems.guard(self.audit_trail.applied, index, applied)
         if applied.has_new_access:
             self._notify_access_change()
 
@@ -260,12 +267,12 @@ class Node:
         self.replica.catalog = catalog
         self.observers.restored(before, catalog)
         self._notify_access_change()
-        self.liveness.reconcile(self.clock())
+        self.problems.guard(self.liveness.reconcile, self.clock())
         self.settled()
 
     def _notify_access_change(self) -> None:
         for listener in self.on_new_access:
-            listener()
+            self.problems.guard(listener)
 
     # Access
 
@@ -363,15 +370,15 @@ class Node:
         self.problems.tick(now)
         self.freshness.tick(now)
         self.restore.tick()
-        self.liveness.tick(now)
+        self.problems.guard(self.liveness.tick, now)
         self.awaited.extend(self.writes.tick(now) / 1e9)
         if self.audit_trail is not None:
-            self.audit_trail.tick()
+            self.problems.guard(self.audit_trail.tick)
         if self.clients.is_rebalance_due(now):
             self.clients.rebalance(self.peers, now, is_ready=self.is_ready()[0])
-        self.observers.tick(now, self.catalog)
+        self.observers.tick(now)
         for callback in self.on_tick:
-            callback()
+            self.problems.guard(callback)
 
     # Status
 

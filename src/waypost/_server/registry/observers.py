@@ -1,4 +1,8 @@
-"""Notify caches, watches and waiting requests of each change to a node's catalog."""
+"""Notify caches, watches and waiting requests of each change to a node's catalog.
+
+An observer that raises an exception affects no other one, and becomes a problem of the node. A
+cache is then emptied, a watcher gets a snapshot, and a listener gets the changed names again.
+"""
 
 from collections.abc import Callable, Collection
 from typing import Final
@@ -11,6 +15,7 @@ from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.role_index import RoleIndex
 from waypost._server.registry.reads.watches import Watches
+from waypost._server.runtime.problems import Problems
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Revision, ServiceName
 
@@ -19,6 +24,8 @@ BOOKMARK_NS: Final = 10_000_000_000
 
 With a recent revision, a watcher can resume after a reconnect without downloading a full snapshot.
 """
+REPAIR_NS: Final = 1_000_000_000
+"""How often failed observers are retried. Each attempt may cost a snapshot per watcher."""
 TRIM_NS: Final = 300_000_000_000
 """How often the caches of parsed names are trimmed. Refilling them this rarely costs little."""
 _SPARE_NAMES: Final = 256
@@ -28,52 +35,72 @@ The spare entries serve names that are not in the catalog, such as the addresses
 """
 
 
+_Listener = Callable[[Collection[ServiceName]], None]
+
+
 class Observers:
     """The observers of a node's catalog. Caches are invalidated before watchers are notified."""
 
-    def __init__(self, catalog: Catalog, now_ns: int) -> None:
+    def __init__(self, catalog: Catalog, problems: Problems, now_ns: int) -> None:
+        self._catalog, self._guard = catalog, problems.guard
         self.responses = ResponseCache(catalog)
         self.roles = RoleIndex(catalog)
-        self.watches = Watches(catalog, scheduler().run)
+        self.watches = Watches(catalog, scheduler().run, problems.crashed)
         self.key_waits = KeyWaits()
-        self.check_events = CheckEvents()
+        self.check_events = CheckEvents(problems)
         self.consumers = Consumers()
-        self.on_services_changed: list[Callable[[Collection[ServiceName]], None]] = []
+        self.on_services_changed: list[_Listener] = []
         """Callbacks that receive the names of changed services before the watchers are notified."""
         self.on_applied: list[Callable[[Revision, Applied], None]] = []
         """Callbacks that run after every log entry. They must be fast, because writes wait."""
-        self._bookmarked_ns = self._trimmed_ns = now_ns
+        self._missed: dict[_Listener, set[ServiceName]] = {}
+        self._repaired_ns = self._bookmarked_ns = self._trimmed_ns = now_ns
 
     def applied(self, index: Revision, applied: Applied) -> None:
         """Notify the caches, watchers and waiting requests of the changes in one log entry."""
+        guard = self._guard
         if applied.changed:
-            self.responses.forget(applied.changed)
-            self.roles.applied(applied.entry)
+            if not guard(self.responses.forget, applied.changed):
+                self.responses.replace(self._catalog)
+            if not guard(self.roles.applied, applied.entry):
+                self.roles.replace(self._catalog)
             for listener in self.on_services_changed:
-                listener(applied.changed)
-            self.watches.publish(applied.entry, applied.rerouted)
+                self._notify(listener, applied.changed)
+            if not guard(self.watches.publish, applied.entry, applied.rerouted):
+                self.watches.suspend_all()
         self.check_events.applied(index, applied)
         for callback in self.on_applied:
-            callback(index, applied)
-        if applied.touched is not None:
-            self.key_waits.publish(applied.touched)
+            guard(callback, index, applied)
+        if applied.touched is not None and not guard(self.key_waits.publish, applied.touched):
+            guard(self.key_waits.wake_all)
+
+    def _notify(self, listener: _Listener, names: Collection[ServiceName]) -> None:
+        if not self._guard(listener, names):
+            self._missed.setdefault(listener, set()).update(names)
 
     def restored(self, before: Catalog, catalog: Catalog) -> None:
         """Switch to a catalog from a snapshot, and bring all watchers up to date."""
+        self._catalog = catalog
         names = {*before.services.by_name, *catalog.services.by_name}
         for listener in self.on_services_changed:
-            listener({*names, *before.routing_rules, *catalog.routing_rules})
+            self._notify(listener, {*names, *before.routing_rules, *catalog.routing_rules})
         self.responses.replace(catalog)
         self.roles.replace(catalog)
-        self.watches.replace(catalog)
+        if not self._guard(self.watches.replace, catalog):
+            self.watches.suspend_all()
         self.check_events.restored(catalog)
-        self.key_waits.wake_all()
+        self._guard(self.key_waits.wake_all)
 
-    def tick(self, now_ns: int, catalog: Catalog) -> None:
-        """Send the current revision to all watchers and trim the caches, when either is due."""
+    def tick(self, now_ns: int) -> None:
+        """Retry failed observers, trim the caches and send bookmarks, when each is due."""
+        if now_ns - self._repaired_ns >= REPAIR_NS:
+            self._repaired_ns, missed, self._missed = now_ns, self._missed, {}
+            for listener, names in missed.items():
+                self._notify(listener, names)
+            self.watches.repair()
         if now_ns - self._trimmed_ns >= TRIM_NS:
             self._trimmed_ns = now_ns
-            trim_name_caches(2 * catalog.services.instance_count + _SPARE_NAMES)
+            trim_name_caches(2 * self._catalog.services.instance_count + _SPARE_NAMES)
         if now_ns - self._bookmarked_ns >= BOOKMARK_NS:
             self._bookmarked_ns = now_ns
             self.watches.bookmark()

@@ -29,6 +29,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The size limit of the key-value store."""
     silent_hold_ms: int = HOLD_MS
     """The longest time for which a silent instance is kept. The leader's value applies."""
+    shut_out: tuple[str, ...] = ()
+    """The identities, addresses and commands whose writes the node refuses."""
     runs_scripts: bool = False
     """Whether local programs may register checks that run scripts on this machine."""
     collects_traffic: bool = True

@@ -6,23 +6,30 @@ and the log all read this list, so they cannot disagree. To report a new failure
 The list is computed from its sources whenever it is read, so a problem disappears as soon as its
 cause does. A source that raises an exception is itself reported as a problem.
 
+Only the state machine and its storage may stop a node. Every other unexpected exception ends in
+``Problems.crashed``.
+
 A node that is cut off may have an empty or outdated catalog, so its sources must not report
 problems that they derive from the catalog.
 """
 
 import asyncio
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final, TypeVarTuple
 
 import msgspec
 
+from waypost._log_limit import LogLimit
 from waypost._protocol.problems import NodeProblem
+from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.server")
 
+_Args = TypeVarTuple("_Args")
 Source = Callable[[], Iterable[NodeProblem]]
 """A function that returns the current problems of one component. It must be cheap to call."""
 Shows = Callable[[str], bool]
@@ -41,6 +48,8 @@ NAMES_MAX: Final = 5
 """The maximum number of names in a message, which keeps the message on a few lines."""
 RECENT_MAX: Final = 200
 """The number of logged events that are retained. It covers several outages in little memory."""
+CRASH_LOG_EVERY_S: Final = 60.0
+"""The minimum time between the tracebacks of a component, which may fail at every write."""
 _ORDER: Final = {"critical": 0, "error": 1, "warning": 2}
 
 
@@ -57,7 +66,9 @@ class Problems:
 
     def __init__(self, now_ns: int) -> None:
         self._readiness: list[Source] = []
-        self._public: list[Source] = []
+        self.crashes: dict[str, NodeProblem] = {}
+        self._crash_log = LogLimit(1, CRASH_LOG_EVERY_S)
+        self._public: list[Source] = [self.crashes.values]
         self._private: list[Source] = []
         self._filtered: list[FilteredSource] = []
         self._log_at_ns = now_ns + STARTING_NS
@@ -84,13 +95,40 @@ class Problems:
         """Add a problem that lasts until the node restarts."""
         self.add(lambda: [problem])
 
+    def crashed(self, name: str, error: BaseException) -> None:
+        """Log a component's unexpected exception, and report it until the node restarts."""
+        if self._crash_log.admit((name, type(error)), time.monotonic()):
+            log.error("The %s failed unexpectedly.", name, exc_info=error)
+        message = (
+            f"The {name} failed with an unexpected {type(error).__name__}, so its results may be "
+            "out of date. Restart this node, and report the error in its log as a bug."
+        )
+        self.crashes[name] = NodeProblem("ComponentDown", "error", message, name)
+
+    def guard(self, callback: Callable[[*_Args], object], *args: *_Args) -> bool:
+        """Run a callback. If it raises an exception, report that and return False."""
+        try:
+            callback(*args)
+        except Exception as error:  # noqa: BLE001 - the other callbacks must still run
+            function = getattr(callback, "func", callback)
+            self.crashed(f"callback {getattr(function, '__qualname__', 'object')}", error)
+            return False
+        return True
+
+    def handle_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Report an exception that has reached the event loop, unless an outage can explain it."""
+        error = context.get("exception")
+        if isinstance(error, Exception) and not isinstance(error, OSError | WaypostError):
+            self.crashed("background work", error)
+        else:
+            loop.default_exception_handler(context)
+
     def watch(self, task: "asyncio.Task[None]", name: str) -> "asyncio.Task[None]":
         """Report a problem if a background task ends with an exception. Return the task."""
 
         def check(_: object) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:
-                log.error("The %s failed unexpectedly.", name, exc_info=error)
-                self.add_permanent(crashed(name, error))
+                self.crashed(name, error)
 
         task.add_done_callback(check)
         return task
@@ -139,13 +177,10 @@ class Problems:
         self._seen = set(current)
 
 
-def crashed(name: str, error: BaseException) -> NodeProblem:
-    """Build the problem for a component that raised an unexpected exception."""
-    message = (
-        f"The {name} failed with an unexpected {type(error).__name__}. Restart this node, and "
-        "report the error in its log as a bug."
-    )
-    return NodeProblem("ComponentDown", "error", message, name)
+def report_to_loop(error: Exception) -> None:
+    """Report a callback's exception from code that does not know its node."""
+    context = {"message": "Exception in a callback", "exception": error}
+    asyncio.get_running_loop().call_exception_handler(context)
 
 
 def listed(names: Sequence[str]) -> str:

@@ -22,6 +22,7 @@ from time import perf_counter, thread_time
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from waypost._server.runtime.problems import report_to_loop
 from waypost._server.tenants import FairQueue
 
 TIME_SLICE_S: Final = 0.002
@@ -133,8 +134,7 @@ class Scheduler:
             try:
                 callback()
             except Exception as error:  # noqa: BLE001 - the other callbacks must still run
-                context = {"message": f"Exception in callback {callback!r}", "exception": error}
-                asyncio.get_running_loop().call_exception_handler(context)
+                report_to_loop(error)
         self._together.clear()
 
     def run(self, steps: Iterator[None], account: str = "") -> None:

@@ -5,8 +5,6 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.problems import NodeProblem
-from waypost._server.runtime.problems import crashed
 from waypost._server.runtime.scheduler import scheduler
 
 log = logging.getLogger("waypost.server")
@@ -25,9 +23,9 @@ The node cannot receive renewals during a stall, so all leases are extended afte
 
 
 class Ticker:
-    """A periodic timer that reports when it fires late."""
+    """A periodic timer that reports when it fires late. Its callbacks must not raise."""
 
-    def __init__(self, tick: Callable[[], None], on_stall: Callable[[int], None]) -> None:
+    def __init__(self, tick: Callable[[], object], on_stall: Callable[[int], None]) -> None:
         """Create a stopped timer. ``on_stall`` receives the length of a stall in nanoseconds."""
         self._tick = tick
         self._on_stall = on_stall
@@ -36,11 +34,6 @@ class Ticker:
         self._ticked_s = 0.0
         self.scheduler = scheduler()
         self.stalls = 0
-        self._failure: NodeProblem | None = None
-
-    def problems(self) -> list[NodeProblem]:
-        """Return a problem if the latest tick failed."""
-        return [self._failure] if self._failure else []
 
     def start(self) -> None:
         """Schedule the first tick."""
@@ -65,13 +58,6 @@ class Ticker:
             self._on_stall(int(late_s * 1e9))
         self._ticked_s = now_s
         self.scheduler.has_time()  # This makes the scheduler measure the recent iterations.
-        try:
-            self._tick()
-            self._failure = None
-        except Exception as error:
-            # Keep the timer running, because no lease would ever expire without it.
-            if self._failure is None:
-                log.exception("The periodic task failed unexpectedly.")
-            self._failure = crashed("periodic task", error)
+        self._tick()
         if self._timer is not None:
             self._timer = self._loop.call_later(TICK_S, self._on_timer)

@@ -4,11 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.support.waiting import wait_until
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.monitor import WINDOW_NS, RecentIncrease
 from waypost._server.runtime.problems import STARTING_NS, Problems
-from waypost._server.runtime.ticker import Ticker
 
 
 def test_lasting_problem_is_logged_once_and_a_brief_one_never(
@@ -53,15 +51,18 @@ async def test_crashed_task_is_a_problem_but_a_canceled_one_is_not() -> None:
     assert [each.subject for each in problems.current()] == ["first task"]
 
 
-async def test_ticker_survives_an_exception_and_reports_it() -> None:
-    work: dict[str, None] = {}
-    ticker = Ticker(lambda: work["item"], lambda _: None)
-    ticker.start()
+def test_repeated_crash_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    problems = Problems(0)
 
-    await wait_until(ticker.problems, "the failure is reported")
-    work["item"] = None
-    await wait_until(lambda: not ticker.problems(), "the problem is resolved")
-    ticker.stop()
+    assert [problems.guard(int, text) for text in ("x", "y", "1")] == [False, False, True]
+    assert caplog.text.count("Traceback") == len(problems.current()) == 1
+
+
+async def test_loop_error_is_a_problem_unless_an_outage_explains_it() -> None:
+    problems = Problems(0)
+    for count, error in enumerate((OSError(), KeyError())):
+        problems.handle_loop_error(asyncio.get_running_loop(), {"exception": error})
+        assert len(problems.current()) == count
 
 
 def test_increase_is_forgotten_after_the_window() -> None:

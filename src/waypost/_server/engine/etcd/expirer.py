@@ -91,7 +91,7 @@ class Expirer:
 
     def _expire_lost(self, guard: Guard) -> None:
         self._lost_nodes.tick(self._clock())
-        due = self._due[:]
+        due = [each for each in self._due if not self._node.writes.is_shut_out([each])]
         self._due.clear()
         for start in range(0, len(due), _EXPIRES_PER_BATCH):
             part = encode_part(due[start : start + _EXPIRES_PER_BATCH])

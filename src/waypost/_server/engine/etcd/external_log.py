@@ -52,6 +52,7 @@ from waypost._server.engine.etcd.log_reader import Found
 from waypost._server.engine.etcd.log_setup import clear, open_epoch, require_usable_prefix
 from waypost._server.engine.etcd.node_leases import NodeLeases
 from waypost._server.engine.etcd.preflight import preflight, require_private
+from waypost._server.engine.etcd.recovery import log_loss
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient, load_grpc
@@ -232,8 +233,11 @@ class EtcdEpoch:
         await self._until_applied()
         found = await self._find()
         admit = None if self._me.hello.has_disk else partial(self._admit, found)
+        # A diskless node has no directory that would show the operator what a recovery discards.
+        engine.on_failed_entry = partial(log_loss, found)
         await self.log.start(found, admit)
         await self._until_applied()
+        engine.on_failed_entry = None
         if not self.is_over:
             engine.external_log_changed()
             log.info("Joined epoch %d in etcd at %s.", self.epoch.number, self.client.endpoint)

@@ -114,8 +114,8 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
     value = msgspec.json.encode(await _with_position(client, keys, init, index))
     await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
     log.warning(
-        "Accepted the loss of all writes since the backup of etcd, and changed the cluster id to "
-        "%s. Identities and tokens that were revoked since then are valid, so revoke them again.",
+        "Accepted the loss of the latest writes, and changed the cluster id to %s. Identities and "
+        "tokens that those writes revoked are valid, so revoke them again.",
         init.registry_id,
     )
 

@@ -47,6 +47,7 @@ class ExpiredPorts:
         self._reachability = reachability
         self._ports: dict[InstanceKey, _Port] = {}
         self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+        self._node.problems.watch(self._task, "test of expired ports")
         self._node.on_stop.append(self._close)
 
     def _close(self) -> None:

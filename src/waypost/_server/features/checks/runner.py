@@ -499,6 +499,7 @@ class CheckRunner:
         self._changed_targets |= {each: None for each in services if each in self._aliases}
         if self._changed_targets and (self._mirroring is None or self._mirroring.done()):
             self._mirroring = self._loop.create_task(self._mirror())
+            self._node.problems.watch(self._mirroring, "mirroring of checks")
             self._tasks.add(self._mirroring)
             self._mirroring.add_done_callback(self._tasks.discard)
 

@@ -39,6 +39,7 @@ class SilentPorts:
         if self._task is None or self._task.done():
             # The task outlives the connection, so it must not retain the connection's principal.
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+            self._node.problems.watch(self._task, "test of silent ports")
 
     def _close(self) -> None:
         self._node.sessions.test_port = None

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.runtime.problems import Problems
 from waypost.model import Revision, ServiceName
 
 CheckListener = Callable[[Revision, Sequence[ServiceName]], None]
@@ -11,7 +12,8 @@ CheckListener = Callable[[Revision, Sequence[ServiceName]], None]
 class CheckEvents:
     """Dispatches the check changes of each log entry to the listeners."""
 
-    def __init__(self) -> None:
+    def __init__(self, problems: Problems) -> None:
+        self._guard = problems.guard
         self.listeners: list[CheckListener] = []
         """Callbacks that run when an entry changes a check or a node (see ``ReadView.on_checks``).
         """
@@ -20,8 +22,8 @@ class CheckEvents:
         if applied.rechecked:
             services = list(applied.rechecked)
             for listener in list(self.listeners):
-                listener(index, services)
+                self._guard(listener, index, services)
 
     def restored(self, catalog: Catalog) -> None:
         for listener in list(self.listeners):
-            listener(catalog.revision, [*catalog.service_names(), ""])
+            self._guard(listener, catalog.revision, [*catalog.service_names(), ""])

@@ -228,10 +228,18 @@ Relay = Callable[[ServiceName, float], Awaitable[tuple[int, int]]]
 class Watches:
     """The active watches on this node."""
 
-    def __init__(self, catalog: Catalog, run: Callable[[Steps[None]], None] = at_once) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        run: Callable[[Steps[None]], None] = at_once,
+        crashed: Callable[[str, Exception], None] | None = None,
+    ) -> None:
         """Create an empty set of watches. ``run`` executes rounds, like ``Scheduler.run``."""
         self._catalog = catalog
         self._run = run
+        self._crashed = crashed
+        self._suspended: dict[Watcher, None] = {}
+        """The watchers whose state is unknown after an exception. They lag until ``repair``."""
         self._by_service: dict[str, dict[Watcher, None]] = {}
         self._internal: dict[str, dict[Watcher, None]] = {}
         self._next_round: dict[str, list[ChangeBatch]] = {}
@@ -303,8 +311,32 @@ class Watches:
             if watcher.is_active and watcher.is_lagging and not watcher.reader.is_slow:
                 self._resume(watcher)
 
+    def _suspend(self, watcher: Watcher, error: Exception) -> None:
+        if self._crashed is None:
+            raise error
+        self._crashed(f"watcher {type(watcher.reader).__name__}", error)
+        if watcher.is_active or watcher in self._internal.get(watcher.service, ()):
+            watcher.is_lagging, self._suspended[watcher] = True, None
+
+    def suspend_all(self) -> None:
+        """Pause all watchers until ``repair``, because they may have missed a change."""
+        for watchers in (*self._internal.values(), *self._by_service.values()):
+            for watcher in watchers:
+                watcher.is_lagging, self._suspended[watcher] = True, None
+
+    def repair(self) -> None:
+        """Send a snapshot to each suspended watcher."""
+        self._run(self._repairs())
+
+    def _repairs(self) -> Steps[None]:
+        for watcher in list(self._suspended):
+            yield
+            if watcher in self._suspended and not watcher.reader.is_slow:
+                self._resume(watcher)
+
     def end(self, watcher: Watcher) -> None:
         """Stop a watch. Calling this again has no effect."""
+        self._suspended.pop(watcher, None)
         by_service = self._by_service if watcher.is_active else self._internal
         watchers, watcher.is_active = by_service.get(watcher.service), False
         if watchers is not None:
@@ -363,10 +395,14 @@ class Watches:
         if watcher.is_lagging or watcher.reader.is_slow:
             watcher.is_lagging = True
             return
-        if watcher.sent < first:
-            watcher.deliver(batch)
-        elif watcher.sent < batch.revision:  # The watcher already has a part of the batch.
-            self._bring_up(watcher)
+        try:
+            if watcher.sent < first:
+                watcher.deliver(batch)
+            elif watcher.sent < batch.revision:  # The watcher already has a part of the batch.
+                self._bring_up(watcher)
+        except Exception as error:  # noqa: BLE001 - the other watchers must continue
+            self._suspend(watcher, error)
+            return
         if self._barriers:
             self._advance_drains(watcher)
 
@@ -385,7 +421,15 @@ class Watches:
 
     def _resume(self, watcher: Watcher) -> None:
         watcher.is_lagging = False
-        self._bring_up(watcher)
+        try:
+            if watcher in self._suspended and watcher.sent <= self._catalog.revision:
+                del self._suspended[watcher]
+                self._send_snapshot(watcher)
+            else:
+                self._bring_up(watcher)
+        except Exception as error:  # noqa: BLE001 - the other watchers must continue
+            self._suspend(watcher, error)
+            return
         if self._barriers:
             self._advance_drains(watcher)
 
@@ -406,7 +450,10 @@ class Watches:
     def _send_bookmark(self, watcher: Watcher) -> None:
         if not watcher.is_lagging and not watcher.reader.is_slow:
             watcher.sent = max(watcher.sent, self._catalog.revision)
-            watcher.reader.send_bookmark(watcher.sent)
+            try:
+                watcher.reader.send_bookmark(watcher.sent)
+            except Exception as error:  # noqa: BLE001 - the other watchers must continue
+                self._suspend(watcher, error)
             if self._barriers:
                 self._advance_drains(watcher)
 

@@ -3,6 +3,7 @@
 import msgspec
 
 from waypost._protocol.commands import Outcome, Refused
+from waypost._server.catalog.failed_entry import FailedEntry
 from waypost.errors import (
     ERRORS_BY_CODE,
     CorruptData,
@@ -17,8 +18,10 @@ from waypost.errors import (
 def refusal(failure: BaseException | None, *, is_writable: bool, is_in_doubt: bool) -> WaypostError:
     """Build the error for a write or read that the log rejected."""
     if failure is not None:
+        # The message of a failed entry names another client's write.
+        why = "a log entry has failed" if isinstance(failure, FailedEntry) else failure
         return TimedOut(
-            f"This node has stopped ({failure}), and the change may or may not have been saved. "
+            f"This node has stopped ({why}), and the change may or may not have been saved. "
             "Check the state after the node restarts."
         )
     if is_in_doubt:
@@ -31,17 +34,14 @@ def refusal(failure: BaseException | None, *, is_writable: bool, is_in_doubt: bo
     return Unavailable("The log is not accepting writes right now. Try again in a moment.")
 
 
-def unapplied(applied: int, error: Exception) -> WaypostError:
+def unapplied(applied: int, error: Exception) -> Exception:
     """Build the error for a failure to apply the log entry that follows index ``applied``."""
     if isinstance(error, msgspec.MsgspecError):
         return CorruptData(
             f"Log entry {applied + 1} cannot be decoded ({error}) because a newer version wrote "
             "it. Upgrade this node, and it will resume from that entry."
         )
-    return CorruptData(
-        f"Log entry {applied + 1} could not be applied ({error!r}). This is a bug. Keep the data "
-        "directory, and include this message in a bug report."
-    )
+    return error
 
 
 def error_of(refused: Refused) -> WaypostError:

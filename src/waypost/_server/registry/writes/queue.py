@@ -18,6 +18,7 @@ from typing import Final
 
 from waypost._protocol.commands import SINCE_VERSION, Command, Origin, decode_part
 from waypost._protocol.versions import NEWEST, V1
+from waypost._server.catalog.failed_entry import names_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.writes.cluster_time import ClusterClock
@@ -65,6 +66,8 @@ class WriteQueue:
         """The error that all further writes fail with, or None while the node accepts writes."""
         self.reserve: Reserve | None = None
         """The remaining space of the log while the disk is full, and None otherwise."""
+        self.shut_out: tuple[str, ...] = ()
+        """The names of the writes to refuse (see ``names_of``)."""
         self.leads = False
         self.leader_nid = 0
         self._replica = replica
@@ -119,6 +122,11 @@ class WriteQueue:
         if self.failure is not None:
             owner.failed(request_id, self.failure)
             return
+        # Forwarded writes can only fail together, so the node that receives a write decides.
+        if self.shut_out and not isinstance(owner, RemoteOwner) and self.is_shut_out(commands):
+            why = "The node refuses this write because of --shut-out. Ask the registry's operator."
+            owner.failed(request_id, Unavailable(why))
+            return
         version = self._replica.catalog.version
         if version < NEWEST and (error := _too_new(commands, version)):
             owner.failed(request_id, error)
@@ -130,6 +138,10 @@ class WriteQueue:
         self._is_gathering = False
         if not self._is_flush_due:
             self.flush_soon()
+
+    def is_shut_out(self, commands: list[Command]) -> bool:
+        """Return True if the operator keeps this write out of the log."""
+        return not names_of(commands).isdisjoint(self.shut_out)
 
     def gather(self, session: str, offer: Callable[[], None]) -> None:
         """Call ``offer``, whose write may wait for other clients that attach their sessions."""

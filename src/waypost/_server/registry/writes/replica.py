@@ -28,6 +28,7 @@ from waypost._protocol.commands import (
 )
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.runtime.problems import report_to_loop
 from waypost.errors import WaypostError
 from waypost.model import Revision
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
@@ -114,12 +115,18 @@ class Proposal:
         """Report the outcomes of each write to the write's submitter."""
         for item, revision, came in zip(self.items, revisions, outcomes, strict=True):
             _, _, owner, request_id, _, _ = item
-            owner.completed(request_id, revision, came)
+            try:
+                owner.completed(request_id, revision, came)
+            except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
+                report_to_loop(bug)
 
     def failed(self, error: WaypostError) -> None:
         """Report an error to the submitter of each write."""
         for _, _, owner, request_id, _, _ in self.items:
-            owner.failed(request_id, error)
+            try:
+                owner.failed(request_id, error)
+            except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
+                report_to_loop(bug)
 
 
 class Replica:
@@ -184,8 +191,9 @@ class Replica:
         """
         if batch_id == 0:
             return apply_entry(self.catalog, index, decode_batch(payload))
-        proposal, batch = self._sealed.pop(batch_id)
+        proposal, batch = self._sealed[batch_id]
         applied = apply_entry(self.catalog, index, batch)
+        del self._sealed[batch_id]  # If the entry fails, ``refuse_all`` must find its writes.
         self._uncount(proposal)
         revisions = [index] * len(proposal.items)
         for number, revision in applied.repeated.items():

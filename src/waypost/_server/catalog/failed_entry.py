@@ -1,0 +1,64 @@
+"""Describe a log entry that the state machine could not apply, and the writes that it contains.
+
+A description has only the names that ``serve --shut-out`` accepts, so it never has a token, a key's
+value or metadata.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from waypost._protocol.commands import ActFor, Command, Register, RegisterChecked, decode_batch
+from waypost.errors import CorruptData
+
+_LISTED_MAX: Final = 5
+"""The number of commands or writes in a message, which must fit on a log line with a traceback."""
+
+
+class FailedEntry(CorruptData):
+    """A bug interrupted the entry at ``index``, so the catalog must not be used any more."""
+
+    def __init__(self, index: int, writes: Iterable[Sequence[Command]], error: Exception) -> None:
+        super().__init__(
+            f"Log entry {index} could not be applied, because {_some(map(_describe, writes))} "
+            f"raised {type(error).__name__}. This is a bug. Follow "
+            "docs/how-to/runbook.md#recover-from-a-failed-log-entry."
+        )
+        self.index = index
+
+
+def names_of(write: Sequence[Command]) -> set[str]:
+    """Return the identity, the address and the commands of a write, with and without subjects."""
+    names = set[str]()
+    for command in write:
+        if isinstance(command, ActFor):
+            names |= {command.name, command.address}
+        else:
+            names |= {type(command).__name__, _label(command)}
+    return names - {""}
+
+
+def describe_loss(payloads: Iterable[bytes | memoryview]) -> list[str]:
+    """Return a line for each kind of write in the entries that a recovery discards."""
+    counts = Counter(_describe(write) for each in payloads for write in decode_batch(each).parts)
+    return [f"A recovery discards {count} x {text}." for text, count in counts.items()]
+
+
+def _describe(write: Sequence[Command]) -> str:
+    author = "a node or an unauthenticated client"
+    if write and isinstance(first := write[0], ActFor):
+        author, write = first.name + (first.address and f" at {first.address}"), write[1:]
+    return f"{_some(map(_label, write))} by {author}"
+
+
+def _label(command: Command) -> str:
+    inner = command.register if isinstance(command, RegisterChecked) else command
+    named = inner.instance if isinstance(inner, Register) else inner
+    subjects = (getattr(named, field, "") for field in ("service", "key", "name", "source"))
+    return type(command).__name__ + next((f":{each}" for each in subjects if each), "")
+
+
+def _some(texts: Iterable[str]) -> str:
+    unique = list(dict.fromkeys(texts))
+    more = len(unique) - _LISTED_MAX
+    return ", ".join(unique[:_LISTED_MAX]) + (f" and {more} more" if more > 0 else "")

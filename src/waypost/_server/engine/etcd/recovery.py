@@ -1,0 +1,74 @@
+"""Return a registry of diskless nodes to the state before a log entry that cannot be applied.
+
+That state begins a new epoch, which becomes current in one transaction. The old epoch's keys stay
+in etcd as a copy.
+"""
+
+import asyncio
+import logging
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._consensus.core.entry import KIND_BATCH
+from waypost._consensus.core.epoch import Epoch
+from waypost._protocol.commands import decode_batch
+from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.failed_entry import FailedEntry, describe_loss
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.catalog.state import Catalog
+from waypost._server.engine.etcd.layout import NO_MEMBER, ballot_in, keys_of
+from waypost._server.engine.etcd.log_reader import Found, read
+from waypost._server.engine.etcd.log_setup import open_epoch
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient
+
+log = logging.getLogger("waypost.consensus.etcd")
+
+_POLL_S: Final = 1.0
+"""How often a recovery looks for running nodes. The lease of a crashed node lasts a few seconds."""
+
+
+def log_loss(found: Found, failed: FailedEntry) -> None:
+    """Log the writes that a recovery discards."""
+    for line in describe_loss(each for at, each in _batches(found).items() if at >= failed.index):
+        log.error("%s", line)
+
+
+async def discard_failed_entry(
+    client: EtcdClient, root: str, cluster: str, epoch: Epoch, node: str
+) -> None:
+    """Discard the first entry that cannot be applied and all later ones, if there is one."""
+    keys = keys_of(root, cluster, epoch)
+    # Members with a data directory would not follow. They use 'waypost cluster recover'.
+    if NO_MEMBER not in epoch.members.values() or not (found := await read(client, keys, None)):
+        return
+    try:
+        _state_before(found, found.init.s + found.position.version)
+    except FailedEntry as failed:
+        log_loss(found, failed)
+        # A node whose version can apply the entry would keep writing to the old log.
+        while (await client.range(rpc.range_request(keys.alive, keys.alive_end))).kvs:
+            log.warning("The recovery is waiting until all other nodes have stopped.")
+            await asyncio.sleep(_POLL_S)
+        state = _state_before(found, failed.index)
+        new = replace(
+            epoch, number=epoch.number + 1, first=failed.index, seal_ballot=ballot_in(epoch)
+        )
+        await open_epoch(client, root, cluster, new, node, lambda: dump(state), is_member=True)
+        log.warning(
+            "Recovered the state before entry %d. The old log is in %s/.", new.first, keys.prefix
+        )
+
+
+def _batches(found: Found) -> dict[int, bytes]:
+    entries = (each for each in found.entries if each.kind == KIND_BATCH and each.payload)
+    return {found.init.s + each.version - 1: each.payload for each in entries}
+
+
+def _state_before(found: Found, end: int) -> Catalog:
+    catalog = load(iter(found.chunks))
+    for index, payload in _batches(found).items():
+        if index < end:
+            apply_entry(catalog, index, decode_batch(payload))
+    return catalog
