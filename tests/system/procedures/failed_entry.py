@@ -25,7 +25,7 @@ from waypost._server.catalog.apply import COMMANDS, Register
 
 def register(catalog, command, real=COMMANDS[Register]):
     outcome = real(catalog, command)
-    return 1 // 0 if command.instance.id == "bad" else outcome
+    return 1 // 0 if command.instance.version == "bad" else outcome
 
 COMMANDS[Register] = register
 """
@@ -46,7 +46,9 @@ def admin(m: GuideMachines, name: str, *arguments: str) -> str:
 
     def attempt() -> str:
         assert m.processes[name].is_running
-        result = m.cli.run(*arguments, SECRET, server=m.hosts[name])
+        server = re.sub(r"@[^#]*", f"@{m.hosts[name]}", m.admin) or m.hosts[name]
+        result = m.cli.run(*arguments, *([] if m.admin else [SECRET]), server=server)
+        assert result.code != 64, result
         return "" if result.code else result.out.strip()
 
     return poll_until(attempt, f"{name} accepts {arguments}")
@@ -86,6 +88,7 @@ def start_cluster(m: GuideMachines, engine: str) -> None:
     wait_for_members(m, "abc")
     if engine == "switched":
         admin(m, "a", "cluster", "switch", "--engine=etcd", etcd)
+    m.admin = admin(m, "a", "allow", "ann", "--admin").removeprefix("WAYPOST=")
     m.service = admin(m, "a", "allow", "orders").removeprefix("WAYPOST=")
 
 
@@ -136,24 +139,29 @@ def follow_runbook(m: GuideMachines, first: str, *, is_diskless: bool) -> None:
 def run(m: GuideMachines, engine: str) -> None:
     start_cluster(m, engine)
     listener = m.enter_context(socket.create_server((GATEWAY, 80)))
-    logging.getLogger("waypost").addHandler(logging.FileHandler("client.log"))
     client = m.enter_context(waypost.connect(m.service))
-    client.register("orders", host=GATEWAY, port=80, id="good")
+    provider = client.register("orders", host=GATEWAY, port=80, version="good")
+    logging.getLogger("waypost").addHandler(logging.FileHandler("client.log"))
+
+    def is_refused() -> bool:
+        provider.update(version="bad")  # After a timeout, the client logs why and keeps retrying.
+        return "--shut-out" in m.log("client")
+
     with calling(client, listener):
         permanent = "--host=127.1.0.1", "--port=80", "--ttl=0"
         admin(m, "a", "register", "pay", "--id=earlier", *permanent)
-        client.register("orders", host=GATEWAY, port=81, id="bad", wait=0)
+        assert not is_refused()
         poll_until(lambda: sum(p.is_running for p in m.processes.values()) < 2, "two nodes exit")
         first = next(name for name in "abc" if not m.processes[name].is_running)
         assert re.search(rf"entry \d+ .*{CULPRIT}.*runbook.*Traceback.*in register", m.log(first))
 
         follow_runbook(m, first, is_diskless=engine == "etcd")
 
-        poll_until(lambda: "--shut-out" in m.log("client"), "the provider has retried")
+        poll_until(is_refused, "the provider has retried")
         for name in "abc":
             admin(m, name, "register", "pay", f"--id={name}", *permanent)
             assert '"earlier"' in admin(m, name, "resolve", "pay")
-            assert re.findall(r'"id":"(\w+)"', admin(m, name, "resolve", "orders")) == ["good"]
+            assert '"good"' in admin(m, name, "resolve", "orders")
 
 
 def main(engine: str, directory: str) -> None:

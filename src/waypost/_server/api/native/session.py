@@ -131,7 +131,7 @@ class ConnectionSession:
 
     def not_attached(self, request_id: int, error: WaypostError) -> None:
         """Report a failed ATTACH request to the client."""
-        self.attaching = ""
+        self.attaching, self.refusal = "", error
         self._handler.failed(request_id, error)
 
     def detach(self, frame_id: int, session: str) -> None:

@@ -29,7 +29,7 @@ from waypost._server.registry.writes.slow_log import SlowLog
 from waypost._server.runtime.timers import Timer, Timers
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
-from waypost.errors import Overloaded, Rejected, TimedOut, Unavailable, WaypostError
+from waypost.errors import Overloaded, ReadOnly, Rejected, TimedOut, Unavailable, WaypostError
 
 RETRY_S: Final = 0.005
 """The delay before rejected writes are retried.
@@ -125,7 +125,7 @@ class WriteQueue:
         # Forwarded writes can only fail together, so the node that receives a write decides.
         if self.shut_out and not isinstance(owner, RemoteOwner) and self.is_shut_out(commands):
             why = "The node refuses this write because of --shut-out. Ask the registry's operator."
-            owner.failed(request_id, Unavailable(why))
+            owner.failed(request_id, ReadOnly(why))  # Clients retry this without a failover.
             return
         version = self._replica.catalog.version
         if version < NEWEST and (error := _too_new(commands, version)):
