@@ -93,9 +93,9 @@ def start_cluster(m: GuideMachines, engine: str) -> None:
 
 
 @contextlib.contextmanager
-def calling(registry: waypost.BlockingRegistry, provider: socket.socket) -> Iterator[None]:
+def calling(orders: waypost.BlockingService, provider: socket.socket) -> Iterator[None]:
     """Connect to the service throughout the block, and raise the error of a failed call."""
-    orders, done = registry.service("orders"), threading.Event()
+    done = threading.Event()
 
     def call() -> None:
         while not done.wait(0.02):
@@ -107,7 +107,6 @@ def calling(registry: waypost.BlockingRegistry, provider: socket.socket) -> Iter
         calls = pool.submit(call)
         try:
             yield
-            poll_until(lambda: all(each.suspect for each in orders.records), "the consumer is back")
         finally:
             done.set()
     calls.result()
@@ -147,7 +146,8 @@ def run(m: GuideMachines, engine: str) -> None:
         provider.update(version="bad")  # After a timeout, the client logs why and keeps retrying.
         return "--shut-out" in m.log("client")
 
-    with calling(client, listener):
+    orders = client.service("orders")
+    with calling(orders, listener):
         permanent = "--host=127.1.0.1", "--port=80", "--ttl=0"
         admin(m, "a", "register", "pay", "--id=earlier", *permanent)
         assert not is_refused()
@@ -162,6 +162,8 @@ def run(m: GuideMachines, engine: str) -> None:
             admin(m, name, "register", "pay", f"--id={name}", *permanent)
             assert '"earlier"' in admin(m, name, "resolve", "pay")
             assert '"good"' in admin(m, name, "resolve", "orders")
+        admin(m, "a", "register", "orders", "--id=new", f"--host={GATEWAY}", "--port=80", "--ttl=0")
+        poll_until(lambda: "new" in {each.id for each in orders.instances}, "the consumer follows")
 
 
 def main(engine: str, directory: str) -> None:
