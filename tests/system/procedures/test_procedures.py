@@ -60,10 +60,8 @@ def test_procedures_work_on_secured_cluster(scenario: str, tmp_path: Path) -> No
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    "engine",
-    ["raft", *(pytest.param(e, marks=pytest.mark.prove) for e in ("paxos", "etcd", "switched"))],
-)
+@pytest.mark.prove
+@pytest.mark.parametrize("engine", ["raft", "paxos", "etcd", "switched"])
 def test_runbook_recovers_from_a_failed_entry(engine: str, tmp_path: Path) -> None:
     result = run_in_namespace("tests.system.procedures.failed_entry", engine, tmp_path)
     print(result.out)
