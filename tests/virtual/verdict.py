@@ -17,7 +17,6 @@ from tests.virtual.programs import (
     CHECK_INTERVAL_S,
     Agent,
     Call,
-    ConsulConsumer,
     ConsulProvider,
     Consumer,
     Issuer,
@@ -38,8 +37,6 @@ _KEPT_S: Final = 11.0
 """How long a silent provider is kept at least: two leases of an agent, since its last report."""
 _ELECTION_S: Final = 10.0
 """How long a node may need to rejoin the others after a fault."""
-_REFRESH_S: Final = 3.0
-"""An agent reads a new token and refreshes its cache within this time."""
 _START_S: Final = 1.0
 """A program opens its ports within this time of its start."""
 
@@ -206,11 +203,6 @@ def _limit(deployment: Deployment, call: Call, working: Sequence[Provider]) -> s
     agents = [each for each in deployment.neighbors([call.consumer]) if isinstance(each, Agent)]
     if call.found_none and any(_was_down(deployment, each, call) for each in agents):
         return "the consumer's agent is down"
-    outages = _outages(deployment, call, call.consumer)
-    if isinstance(call.consumer, ConsulConsumer) and call.found_none and outages:
-        since_s = _last_edit_s(deployment, call) - _REFRESH_S
-        if any(since_s < each < call.ended_s for each in deployment.rotations_s):
-            return "an agent gets a new default token during an outage"
     limits = [
         _limit_of_return(deployment, call, each) or _limit_of_eviction(deployment, call, each)
         for each in working

@@ -41,6 +41,18 @@ async def test_consumers_survive_ten_minutes_without_the_registry(deployment: De
     await verify(deployment)
 
 
+async def test_new_default_token_works_during_an_outage(deployment: Deployment) -> None:
+    await deployment.start_cluster("a")
+    await deployment.deploy("orders")
+    consumers = await deployment.start_consumers("orders")
+
+    with deployment.cut_off(*consumers):
+        await deployment.rotate_tokens()
+        await advance(20)
+
+    await verify(deployment)
+
+
 async def test_providers_that_are_cut_off_together_keep_their_calls(deployment: Deployment) -> None:
     await deployment.start_cluster("a")
     providers = await deployment.deploy("orders", replicas=2)

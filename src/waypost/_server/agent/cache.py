@@ -26,6 +26,8 @@ log = logging.getLogger("waypost.agent")
 FILE: Final = "cache"
 DNS_OWNER: Final = b"dns"
 """The owner of all DNS answers, because DNS clients have no tokens."""
+DEFAULT_OWNER: Final = b"default"
+"""The owner of the responses for the default token, which can be replaced during an outage."""
 XDS_SUBJECT: Final = b"xds "
 """The prefix of the subjects of xDS entries. Those of the Consul API start with a slash."""
 BYTES_MAX: Final = 10 << 20
@@ -53,7 +55,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     """A response from a node."""
 
     owner: bytes
-    """The hash of the request's token, or ``DNS_OWNER``."""
+    """The hash of the request's token, ``DEFAULT_OWNER`` or ``DNS_OWNER``."""
     account: str = ""
     """The account that the entry counts toward. For DNS, it is the service's owner if possible."""
     subject: bytes

@@ -15,7 +15,6 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.change_counters import counter_of, stamp_of
-from waypost._protocol.identities import sha256_of
 from waypost._server.agent import cache, forwarding
 from waypost._server.agent.forwarding import (
     is_ready_for,
@@ -131,7 +130,7 @@ class ConsulReads:
         if _is_refusal(response):
             entry.stamp = stamp  # Another attempt would fail too.
         elif is_usable and key != entry.key:
-            stored.drop(entry.key)  # The default token has been replaced.
+            stored.drop(entry.key)  # The default token was added or removed.
 
     def logged_out(self, request: Request) -> None:
         """Drop the entries of a request's token."""
@@ -139,10 +138,9 @@ class ConsulReads:
         stored.revoke(stored.owned_by(self._key_of(request)[0]))
 
     def _key_of(self, request: Request) -> cache.Key:
-        token = request.token or self._session.default_token()
         path, _, query = request.target.partition(b"?")
         query = ConsulQuery(query, {}).normalized(without=_MODE_PARAMETERS)
-        return sha256_of(token), path + b"?" + query if query else path
+        return self._lookups.owner_of(request.token), path + b"?" + query if query else path
 
     async def _fetch(
         self, path: str, request: Request, account: str | None = None, *, is_stale: bool

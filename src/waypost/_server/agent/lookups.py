@@ -14,7 +14,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from waypost._protocol.change_counters import stamp_of
-from waypost._server.agent.cache import Cache, Entry, Key
+from waypost._protocol.identities import sha256_of
+from waypost._server.agent.cache import DEFAULT_OWNER, Cache, Entry, Key
 from waypost._server.agent.session import AgentSession
 from waypost._server.tenants import account_at, in_turns, is_address
 from waypost.errors import WaypostError
@@ -60,6 +61,10 @@ class Lookups:
         """Return the entry for a client's request."""
         self.honor_revocation()
         return self.cache.use(key)
+
+    def owner_of(self, token: str) -> bytes:
+        """Return the owner of the entries for a request's own token, which may be ""."""
+        return DEFAULT_OWNER if not token and self._session.default_token() else sha256_of(token)
 
     def honor_revocation(self) -> None:
         """Empty the cache if the agent's access has been revoked."""
@@ -147,7 +152,7 @@ class Lookups:
                 continue
             if outdated or state != scanned or now_s - scanned_s > SCAN_S:
                 if state[1] != scanned[1]:
-                    self._outdate_default_token()
+                    self._outdate_default_token(is_replaced=bool(scanned[1]))
                 outdated, scanned, scanned_s = self._outdated(now_s), state, now_s
             retry_s = now_s - RETRY_TICKS * TICK_S
             due = [each for each in outdated if not each.attempted_s > retry_s]
@@ -157,11 +162,13 @@ class Lookups:
                     entry.attempted_s = time.monotonic()
                     await asyncio.sleep(len(entry.body) / REFRESH_BYTES_PER_S)
 
-    def _outdate_default_token(self) -> None:
-        """Let a new default token repeat the lookups of the old one, to get its own entries."""
+    def _outdate_default_token(self, *, is_replaced: bool) -> None:
+        """Repeat the lookups with a new default token, which may have other grants."""
         for entry in self.cache:
             if entry.uses_default_token:
                 entry.stamp = b""
+                if is_replaced and not entry.request:
+                    self.cache.drop(entry.key)
 
     def _outdated(self, now_s: float) -> list[Entry]:
         """Drop the unused entries, and return the outdated ones in the order of their refresh.

@@ -26,8 +26,8 @@ from waypost._server.agent.consul import ACCOUNT_S
 from waypost._server.agent.consul_reads import POLL_S
 from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.session import AgentSession
-from waypost._server.agent.tunnels import NO_TOKEN, NotSent, Request
-from waypost._server.agent.xds_cache import XdsCache
+from waypost._server.agent.tunnels import NotSent, Request
+from waypost._server.agent.xds_cache import XdsCache, sent_token
 from waypost._server.api.xds import tunnel as frames
 from waypost._server.api.xds.front import INNER_HOST, Front, FrontClient
 from waypost._server.api.xds.messages import decode_sotw, encode_sotw
@@ -174,8 +174,7 @@ class _Relay:
         self._followed: set[Key] = set()
 
     def _current_token(self) -> str:
-        token = self._request.token or self._session.default_token()
-        return "" if token == NO_TOKEN else token
+        return sent_token(self._session, self._request.token)
 
     async def run(self, is_cut_off: Callable[[], bool]) -> Status:
         """Relay the stream, and return the status with which it ends.
@@ -222,7 +221,7 @@ class _Relay:
                     if _has_left(error) and not is_cut_off():
                         await tunnel.leave()
                     raise
-        self._cache.honor_refusal(self._token, refusal)
+        self._cache.honor_refusal(self._request.token, refusal)
         if refusal.code == "UNAUTHENTICATED" and await self._has_cached_response():
             return await self._serve_cached(lambda: asyncio.sleep(forwarding.HOLD_S, refusal))
         return refusal
@@ -262,7 +261,7 @@ class _Relay:
         return bool((await self._find(request.kind, names))[0].resources)
 
     async def _find(self, kind: Kind, names: Iterable[str]) -> tuple[Response, str]:
-        return await self._cache.find(self._token, self._selected or "", kind, names)
+        return await self._cache.find(self._request.token, self._selected or "", kind, names)
 
     async def _serve_cached(self, ending: Callable[[], Awaitable[Status]]) -> Status:
         async with asyncio.TaskGroup() as group:
@@ -300,7 +299,7 @@ class _Relay:
                     task.cancel()
         finally:
             self._cache.unfollow(self._followed)
-        self._cache.honor_refusal(self._token, status)
+        self._cache.honor_refusal(self._request.token, status)
         return status
 
     async def _send(self, tunnel: Tunnel, is_cut_off: Callable[[], bool]) -> None:
@@ -333,8 +332,6 @@ class _Relay:
                 await pause(Priority.INPUT)
                 # Record first, because a client that exits after this response cancels the task.
                 if self._selected is not None and self._default == self._session.namespace.name:
-                    await self._cache.record(
-                        data, self._token, self._selected, self._request, self._followed
-                    )
+                    await self._cache.record(data, self._selected, self._request, self._followed)
                 await self._context.write(data)
             del data

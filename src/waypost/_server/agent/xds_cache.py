@@ -14,12 +14,11 @@ from typing import Any, Final
 import msgspec
 
 from waypost._protocol.change_counters import counter_of, stamp_of
-from waypost._protocol.identities import sha256_of
 from waypost._protocol.xds_nodes import NAMESPACE_PREFIX
 from waypost._server.agent.cache import XDS_SUBJECT, Entry, Key
 from waypost._server.agent.lookups import Lookups
 from waypost._server.agent.session import AgentSession
-from waypost._server.agent.tunnels import BACKGROUND, Request
+from waypost._server.agent.tunnels import BACKGROUND, NO_TOKEN, Request
 from waypost._server.api.xds import tunnel as frames
 from waypost._server.api.xds.messages import DELTA_REQUEST, DELTA_RESPONSE, SOTW_RESPONSE
 from waypost._server.api.xds.names import service_of
@@ -52,10 +51,10 @@ class XdsCache:
         """The number of open streams that have received the resources of each entry."""
 
     async def record(
-        self, response: bytes, token: str, namespace: str, request: Request, followed: set[Key]
+        self, response: bytes, namespace: str, request: Request, followed: set[Key]
     ) -> None:
         """Store a state-of-the-world response, and add the keys to a stream's ``followed``."""
-        message, owner = parse(SOTW_RESPONSE, response), sha256_of(token)
+        message, owner = parse(SOTW_RESPONSE, response), self._lookups.owner_of(request.token)
         kind, version = message.type_url, message.version_info
         bodies: Iterable[bytes] = message.resources
         account, is_default = self._session.accounts.of(request), not request.token
@@ -71,7 +70,7 @@ class XdsCache:
             if self._lookups.cache.use(key) is None:
                 continue
             if not is_default:
-                self._lookups.cache.tokens[owner] = token
+                self._lookups.cache.tokens[owner] = request.token
             if key not in followed and len(followed) < FOLLOWED_MAX:
                 followed.add(key)
                 self._followed[key] += 1
@@ -87,7 +86,7 @@ class XdsCache:
         self, token: str, namespace: str, kind: Kind, names: Iterable[str]
     ) -> tuple[Response, str]:
         """Return a response with the cached resources of these names, and its version."""
-        owner, resources, version = sha256_of(token), list[Resource](), ""
+        owner, resources, version = self._lookups.owner_of(token), list[Resource](), ""
         self._lookups.honor_revocation()
         async for name in cooperatively(names):
             entry = self._lookups.cache.use(_key_of(owner, namespace, name))
@@ -98,7 +97,7 @@ class XdsCache:
 
     def honor_refusal(self, token: str, status: Status) -> None:
         """Drop the entries of a token if the node's status shows that it was revoked."""
-        session, stored, owner = self._session, self._lookups.cache, sha256_of(token)
+        session, stored, owner = self._session, self._lookups.cache, self._lookups.owner_of(token)
         if status.has_expired_token:
             stored.tokens.pop(owner, None)
         elif status.code == "UNAUTHENTICATED" and session.has_current_node:
@@ -111,7 +110,7 @@ class XdsCache:
         """Replace the resources of an entry with the current ones."""
         session, stored = self._session, self._lookups.cache
         stamp, is_default = stamp_of(session.changes, entry.counters), entry.uses_default_token
-        token = session.default_token() if is_default else stored.tokens.get(entry.owner)
+        token = "" if is_default else stored.tokens.get(entry.owner)
         if entry.key in self._followed and time.monotonic() - entry.fetched_s < PUSHED_S:
             entry.stamp = stamp  # Otherwise, each change would cost every agent a handshake.
             return
@@ -119,7 +118,8 @@ class XdsCache:
             return
         async with session.tunnels.xds_stream(BACKGROUND) as stream:
             tunnel = Tunnel(stream)
-            status = await tunnel.open(Opening(f"{SERVICE}/DeltaAggregatedResources", token))
+            method = f"{SERVICE}/DeltaAggregatedResources"
+            status = await tunnel.open(Opening(method, sent_token(session, token)))
             node = _node_of(session.name, _parts_of(entry.subject)[0])
             result = status or await _fetch(tunnel, _decode(entry.body), node)
         if isinstance(result, Status):
@@ -127,10 +127,10 @@ class XdsCache:
             if result.code == "UNAUTHENTICATED":
                 entry.stamp = stamp  # Another attempt would fail too.
         elif stored.get(entry.key) is entry:
-            key = sha256_of(token), entry.subject
+            key = self._lookups.owner_of(token), entry.subject
             self._store(key, *result, entry.account, is_default=is_default, stamp=stamp)
             if key != entry.key:
-                stored.drop(entry.key)  # The default token has been replaced.
+                stored.drop(entry.key)  # The default token was added or removed.
 
     def _resources_of(self, key: Key) -> Resources:
         entry = self._lookups.cache.get(key)
@@ -166,6 +166,11 @@ class XdsCache:
             stamp=stamp,
         )
         self._lookups.store(entry, lambda each: each.is_disposable)
+
+
+def sent_token(session: AgentSession, own: str) -> str:
+    """Return the token that a node receives for a stream with the token ``own``."""
+    return "" if own == NO_TOKEN else own or session.default_token()
 
 
 def _key_of(owner: bytes, namespace: str, name: str) -> Key:

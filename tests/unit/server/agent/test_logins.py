@@ -192,10 +192,6 @@ async def test_new_default_token_takes_over_lookups_and_pending_registrations(
 
         file.write_text(successor)
         await wait_until(lambda: server.node.catalog.service("db"), "the service is registered")
-        owner, cache = sha256_of(successor), agent.agent._lookups.cache
-        await wait_until(
-            lambda: any(each.owner == owner for each in cache), "the lookup is repeated"
-        )
         relay.cut()
         await look_up(agent, "")
 

@@ -391,7 +391,7 @@ async def service(call: Call) -> BufferedResponse:
     while known == shown["ContentHash"] and (seconds := left_s()) > 0:
         name = record.instance.service
         await call.hold(call.state.topic(name), call.reads.revision, seconds)
-        if call.state.waits.is_closing:
+        if call.state.waits.is_closing or call.request.is_repeated:
             break
         record = agent.find(call.rest)
         if record is None:

@@ -130,7 +130,7 @@ class Waits:
         is_known_revision = _is_timed(topic, since) or await self._reads.has_reached(since, wait_s)
         if not is_known_revision:
             wait_s = min(wait_s, AHEAD_S)
-        if since > 0 and not self._is_over(topic, since):
+        if since > 0 and not (request.is_repeated or self._is_over(topic, since)):
             await self._wait(topic, since, wait_s, request)
         return max(topic.index(), since if is_known_revision else 1, 1)
 

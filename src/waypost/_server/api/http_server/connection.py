@@ -561,9 +561,9 @@ class HttpConnection(asyncio.Protocol):
         """
         if self._is_discarding and not request.is_responding:
             return  # ``_end`` closes the connection. Aborting it could destroy a refusal.
-        if request.can_be_refused and request.is_revoked and not request.head.has_body:
+        if request.is_revoked and request.can_be_repeated:
             again = self._requests[0] = Request.of(self, self._client, request.head, b"")
-            again.keeps = request.keeps
+            again.keeps, again.is_repeated = request.keeps, True
             self._hold(0)
             self._forget_user()
         elif request.is_responding or (self._agent is not None and request.is_revoked):

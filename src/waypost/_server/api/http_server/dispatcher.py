@@ -44,6 +44,8 @@ class _Access(msgspec.Struct, frozen=True):
     namespace: str
     api: AnyApi
     """The API, filtered by the grants."""
+    reader: Principal | None
+    """The principal that filters ``api``, which all tokens of the identity share."""
 
 
 class ApiDispatcher:
@@ -74,7 +76,7 @@ class ApiDispatcher:
         self.connection_tracker = registry.connection_tracker
         self._requests: dict[Request, _Access] = {}
         """The requests in progress."""
-        self._filtered: dict[tuple[str, AnyApi], AnyApi] = {}
+        self._filtered: dict[tuple[str, AnyApi], tuple[AnyApi, Principal]] = {}
         """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
         self._access_version = 0
         """A number that changes with the mode and with any identity."""
@@ -203,7 +205,7 @@ class ApiDispatcher:
             None if principal is None else principal.identity.grants,
             principal.usage.account if principal and principal.usage else "",
             request.namespace,
-            self._filtered_for(principal, api),
+            *self._filtered_for(principal, api),
         )
         # An operator's token depends on the cluster secret, and not on an identity.
         is_cacheable = type(principal) is Principal and principal.has_token
@@ -256,36 +258,48 @@ class ApiDispatcher:
             b"ready\n" if is_ready else b"busy\n", 200 if is_ready else 503, TEXT
         )
 
-    def _filtered_for(self, principal: Principal | None, api: AnyApi) -> AnyApi:
-        """Return a copy of the API filtered by the principal's grants, cached per identity."""
+    def _filtered_for(
+        self, principal: Principal | None, api: AnyApi
+    ) -> tuple[AnyApi, Principal | None]:
+        """Return the ``api`` and the ``reader`` of a principal's requests, cached per identity."""
         if principal is None or not principal.is_limited:
-            return api
+            return api, None
         key = principal.identity.name, api
         filtered = self._filtered.get(key)
         if filtered is None:
             if len(self._filtered) >= SEEN_MAX:
                 self._filtered.clear()
-            filtered = self._filtered[key] = api.filtered_for(self._registry.view(principal))
+            reader = principal.acting_as(principal.identity)
+            filtered = self._filtered[key] = api.filtered_for(self._registry.view(reader)), reader
         return filtered
 
     def set_auth_mode(self, mode: AuthMode) -> None:
-        """Apply a change to the authentication mode or the identities.
-
-        Cancel any request in progress whose principal's permissions have changed.
-        """
+        """Apply a change to the authentication mode or the identities, also to open requests."""
         self.mode = mode
         self._access_version += 1
         self._filtered.clear()
         for request, access in self._requests.items():
-            principal, grants = access.principal, access.grants
-            try:
-                if principal is not None:
-                    principal.refresh()
-            except Unauthenticated:
+            if not self._reauthorize(request, access):
                 request.cancel(is_revoked=True)
-            is_changed = principal is not None and principal.identity.grants != grants
-            if is_changed or (principal is None and mode == "enforced"):
-                request.cancel(is_revoked=True)
+
+    def _reauthorize(self, request: Request, access: _Access) -> bool:
+        """Give a request its identity's current grants. Return False if its handler must end."""
+        principal, before = access.principal, access.grants
+        if principal is None or before is None:
+            return self.mode != "enforced"
+        try:
+            principal.refresh()
+        except Unauthenticated:
+            return False
+        if access.reader is not None:
+            access.reader.identity = principal.identity
+        grants = principal.identity.grants
+        if request.can_be_repeated:
+            return grants == before
+        if not (request.is_responding or request.can_be_refused):
+            return True  # A write is authorized again when it is applied.
+        # A handler checks these two only at its start.
+        return grants.namespace == before.namespace and (grants.admin or not before.admin)
 
     def close(self) -> None:
         """Complete the long-polling requests and close the event streams of every API."""

@@ -113,6 +113,8 @@ class Request(msgspec.Struct, eq=False):
     """True inside ``held_back``."""
     is_revoked: bool = False
     """True if the handler was canceled because the principal's permissions have changed."""
+    is_repeated: bool = False
+    """True after such a cancellation. Another full wait would exceed the client's timeout."""
     task: "EagerTask | asyncio.Future[None] | None" = None
     """The task that handles the request, or the future that the request is waiting for."""
     awaited: "asyncio.Future[None] | None" = None
@@ -159,6 +161,11 @@ class Request(msgspec.Struct, eq=False):
         """True if the request has changed nothing and has no response yet."""
         has_begun = (self.is_complete or not self.head.has_body) and not self.is_held_back
         return not self.is_responding and (self.method == "GET" or not has_begun)
+
+    @property
+    def can_be_repeated(self) -> bool:
+        """True if the connection can restart the handler without the client's help."""
+        return self.can_be_refused and not self.head.has_body
 
     @property
     def held_bytes(self) -> int:

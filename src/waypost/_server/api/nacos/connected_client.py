@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Final
 
-from waypost._protocol.commands import Attach, Detach, Outcome, encode_part
+from waypost._protocol.commands import Attach, Deregister, Detach, Outcome, encode_part
 from waypost._protocol.identities import ANYONE
 from waypost._server.api.nacos import configs, payloads
 from waypost._server.api.nacos.catalog_view import CatalogView, HostList, page_of
@@ -335,7 +335,7 @@ class ConnectedClient(GrpcConnection):
         return self._users.get(principal.identity.name if principal else "", self.client_info)
 
     def reauthorize(self) -> None:
-        """Disconnect the client if its permissions have changed.
+        """Disconnect the client if it has lost a permission that it uses.
 
         This method is called after every change to the authentication mode or to an identity.
         """
@@ -344,14 +344,23 @@ class ConnectedClient(GrpcConnection):
             for principal in self._principals.values():
                 self.client_info.require_tls(principal)
                 if principal is not None:
-                    before = principal.identity.grants, principal.is_limited
+                    grants, settings = principal.identity.grants, principal.connection_settings
                     principal.refresh()
-                    if before != (principal.identity.grants, principal.is_limited):
+                    if settings != principal.connection_settings:
                         self.send_away()
+                    elif grants != principal.identity.grants:
+                        self._require_grants(principal)
                 elif self._node.catalog.mode == "enforced":
                     self.send_away()
         except (Unauthenticated, Denied):
             self.send_away()
+
+    def _require_grants(self, principal: Principal) -> None:
+        """Raise ``Denied`` unless the grants cover the client's instances and subscriptions."""
+        if session := self._node.catalog.sessions.find(self._sessions.get(principal, "")):
+            principal.require([Deregister(service, "") for service in set(session.held[::2])])
+        if self._subscriber is not None:
+            self._subscriber.require_grants(self._clients.view)
 
     # Unary calls
 
@@ -427,6 +436,8 @@ class ConnectedClient(GrpcConnection):
             if isinstance(request, _NAMING_READS):
                 hosts = self._clients.view.host_list(request.name(principal), principal)
                 await hosts.prepare()
+                # The grants may have changed meanwhile.
+                hosts = self._clients.view.host_list(hosts.name, principal)
                 response = self._read(request, hosts, principal)
             else:
                 response = success(type(request), **await self._perform(request, principal))

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable
 from typing import Final
 
 from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
-from waypost._server.api.nacos.catalog_view import HostList, push_ids
+from waypost._server.api.nacos.catalog_view import CatalogView, HostList, push_ids
 from waypost._server.api.nacos.configs import key_of
 from waypost._server.api.nacos.grpc_connection import GrpcConnection
 from waypost._server.api.nacos.payloads import ConfigId, payload_of
@@ -22,7 +22,7 @@ from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
-from waypost.errors import Overloaded
+from waypost.errors import Denied, Overloaded
 
 REPEAT_NS: Final = 3_000_000_000
 """The time after which an unacknowledged push is resent.
@@ -84,6 +84,10 @@ class PushSubscription(ABC):
     def end(self) -> None: ...
 
     @abstractmethod
+    def require_grant(self, view: CatalogView) -> None:
+        """Raise ``Denied`` unless the principal would get the same subscription now."""
+
+    @abstractmethod
     def next_push(self) -> tuple[str, bytes]:
         """Return the id and payload of the next push."""
 
@@ -106,6 +110,7 @@ class ServiceSubscription(PushSubscription):
     ) -> None:
         super().__init__(client, principal, 3 * len(f"{hosts.name.grouped}{clusters}".encode()))
         self._reads = hosts.reads
+        self._principal = principal
         self._hosts = hosts
         self._clusters = clusters
         self._revision = self._reads.revision
@@ -124,6 +129,10 @@ class ServiceSubscription(PushSubscription):
             watcher = self._watchers.pop()
             watcher.is_dropped = self.is_dropped
             self._reads.end_watch(watcher)
+
+    def require_grant(self, view: CatalogView) -> None:
+        if view.host_list(self._hosts.name, self._principal).services != self._hosts.services:
+            raise Denied("The grants for this service have changed. Subscribe again.")
 
     async def prepare(self) -> None:
         if self.is_due:
@@ -170,6 +179,9 @@ class ConfigSubscription(PushSubscription):
     def end(self) -> None:
         self._stop()
 
+    def require_grant(self, view: CatalogView) -> None:  # noqa: ARG002
+        self._reads.catalog.keys.find(self._key)
+
     def next_push(self) -> tuple[str, bytes]:
         push_id = next(push_ids)
         body = {"requestId": push_id, "module": "config", **self._fields}
@@ -208,6 +220,10 @@ class Subscriber:
             subscription.is_due = False
             self._unacknowledged.pop(subscription.push_id, None)
             subscription.client_info.release_watch(subscription.usage, subscription.size)
+
+    def require_grants(self, view: CatalogView) -> None:
+        for subscription in self._subscriptions.values():
+            subscription.require_grant(view)
 
     def close(self, *, is_dropped: bool) -> None:
         """End all subscriptions. ``is_dropped`` means that the client may still be running."""

@@ -27,7 +27,7 @@ from waypost._server.registry.reads.role_index import RoleIndex, ServiceRoles
 from waypost._server.registry.reads.watches import ChangeBatch
 from waypost._server.registry.views.pull_watch import FEEDS_MAX, FeedItem, FeedSnapshot
 from waypost._server.runtime.chunking import CHUNK_BYTES, batches, pause
-from waypost.errors import Overloaded
+from waypost.errors import Denied, Overloaded
 from waypost.model import Change, Revision, Role, ServiceName
 
 log = logging.getLogger("waypost.api.http")
@@ -110,6 +110,8 @@ class EventStream:
         self._streams.open += 1
         try:
             await run_until_disconnect(self._write(request), request, self._streams.closing.wait())
+        except Denied:
+            pass  # The grant was removed. The client gets the error when it reconnects.
         except Exception as error:
             log.error("An event stream failed with an unexpected error.", exc_info=error)
         finally:

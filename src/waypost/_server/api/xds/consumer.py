@@ -33,6 +33,7 @@ class XdsConsumer:
         self._identity = identity_name(principal)
         self._name = ""
         self._services: set[ServiceName] = set()
+        self._denied: set[ServiceName] = set()
         self._listed: set[ServiceName] = set()
         # An xDS client cannot report its load-balancing decisions.
         self._consumer = Consumer(
@@ -45,15 +46,23 @@ class XdsConsumer:
         if endpoints is None:
             return
         if changes := endpoints.take_service_changes():
-            shows = self._registry.view(self._principal).across_sites().catalog.shows
-            for service, is_subscribed in changes.items():
-                if not is_subscribed:
-                    self._services.discard(service)
-                elif shows(service):
-                    self._services.add(service)
-                else:
-                    self._client_info.note("denied", f"resolve {service}")
-            self._list(set(self._services) if len(self._services) <= _PROXY_SERVICES else set())
+            self._apply(changes)
+
+    def reauthorize(self) -> None:
+        """Apply the principal's new grants to the subscriptions."""
+        self._apply(dict.fromkeys(self._services | self._denied, True))
+
+    def _apply(self, changes: dict[ServiceName, bool]) -> None:
+        shows = self._registry.view(self._principal).across_sites().catalog.shows
+        for service, is_subscribed in changes.items():
+            self._services.discard(service)
+            self._denied.discard(service)
+            if is_subscribed and shows(service):
+                self._services.add(service)
+            elif is_subscribed:
+                self._denied.add(service)
+                self._client_info.note("denied", f"resolve {service}")
+        self._list(set(self._services) if len(self._services) <= _PROXY_SERVICES else set())
 
     def _list(self, services: set[ServiceName]) -> None:
         consumers = self._registry.node.observers.consumers

@@ -347,16 +347,16 @@ class XdsServer:
             self.streams.wake_all()
 
     def _check_principal(self, principal: Principal | None) -> None:
-        """Raise an error if a client's access has changed since its stream was opened."""
+        """Raise an error if a change of a client's access requires a new stream."""
         if principal is None:
             if self.mode == "enforced":
                 raise Unavailable(
                     "This registry now requires authentication. Reconnect with a token."
                 )
             return
-        before = principal.identity.grants
+        before = principal.connection_settings
         principal.refresh()
-        if principal.identity.grants != before:
+        if principal.connection_settings != before:
             raise Unavailable("The grants of this client have changed. Reconnect to continue.")
 
     def consumer_of(
@@ -513,8 +513,14 @@ class _StreamHandler:
         self._is_first = False
 
     async def _write(self) -> None:
+        principal = self._principal
+        grants = principal and principal.identity.grants
         while True:
             self._check()
+            if principal is not None and principal.identity.grants != grants:
+                grants = principal.identity.grants
+                self.stream.touch_all()
+                self.consumer.reauthorize()
             self._due.clear()
             while (response := await self._take()) is not None:
                 await self._send(response)

@@ -5,7 +5,7 @@ unless authentication is enforced, so an open registry pays nothing for these ch
 
 Each write is logged with the name and generation of its identity. If the identity is changed or
 revoked before the write is applied, the catalog rejects the write. Its permissions are then checked
-again here, and it is retried once.
+again here, and it is retried.
 """
 
 import copy
@@ -66,6 +66,8 @@ _PERMISSION_CACHE_MAX: Final = 1_024
 Most clients write to only a few services. The limit bounds memory use for clients that write to
 many services.
 """
+_RETRIES_MAX: Final = 16
+"""How many changes of its identity a write survives. Each retry adds an origin to the catalog."""
 MISSING_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
 UNKNOWN_TOKEN: Final = (
     "The token is unknown. It was revoked or replaced, or it belongs to another registry. If it "
@@ -145,6 +147,11 @@ class Principal:
         """The cluster time at which the token expires, or 0 if it never expires."""
         return next((p.until_ms for p in self.identity.credentials if p.sha256 == self.sha256), 0)
 
+    @property
+    def connection_settings(self) -> tuple[str, bool, bool]:
+        """The values that decide a connection's names and limits. A change needs a reconnect."""
+        return self.identity.grants.namespace, self.identity.grants.admin, self.is_limited
+
     def may_operate(self, service: ServiceName) -> bool:
         """Return True if the principal is an admin or has the ``operate`` grant for a service.
 
@@ -221,7 +228,7 @@ class Principal:
         client: str | None = None,
         protocol: str = "",
         is_decoded: bool = False,
-        is_second: bool = False,
+        retries: int = 0,
     ) -> None:
         """Queue an authorized write. If it exceeds a limit, ``owner`` receives ``Overloaded``.
 
@@ -232,7 +239,7 @@ class Principal:
             client: The client id that, together with ``request_id``, deduplicates the write.
             protocol: The protocol for the history, if it differs from the principal's protocol.
             is_decoded: Whether ``commands`` already have the types that ``decode_part`` returns.
-            is_second: Whether this is the retry of a write whose identity has changed.
+            retries: How often the write was refused because its identity had changed.
         """
         acts_for, usage = self.acts_for, self.usage
         whole = [acts_for, *commands]
@@ -243,12 +250,12 @@ class Principal:
             except Overloaded as error:
                 owner.failed(request_id, error)
                 return
-        write = _PrincipalWrite(self, commands, len(part), owner, client, protocol, is_second)
+        write = _PrincipalWrite(self, commands, len(part), owner, client, protocol, retries)
         origin = None
         if client:
             # Writes are deduplicated by their origin. A retry needs a different origin, or it would
             # be treated as a duplicate and receive the same rejection as the first attempt.
-            origin = Origin(f"{acts_for.name}/{client}{'!' if is_second else ''}", request_id)
+            origin = Origin(f"{acts_for.name}/{client}{'!' * retries}", request_id)
         self._writes.offer(part, write, request_id, origin, protocol, whole if is_decoded else None)
 
     def offer_again(
@@ -258,6 +265,7 @@ class Principal:
         request_id: int,
         client: str | None,
         protocol: str,
+        retries: int = 1,
     ) -> None:
         """Authorize and queue a write that was refused because its identity had changed."""
         try:
@@ -266,7 +274,7 @@ class Principal:
         except WaypostError as error:
             owner.failed(request_id, error)
         else:
-            self.offer(commands, owner, request_id, client, protocol, is_second=True)
+            self.offer(commands, owner, request_id, client, protocol, retries=retries)
 
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
@@ -327,20 +335,20 @@ class _PrincipalWrite(msgspec.Struct):
     owner: Owner
     client: str | None
     protocol: str
-    is_second: bool
+    retries: int
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """Pass the outcomes on to the submitter, or retry once if the identity has changed."""
+        """Pass the outcomes on to the submitter, or retry if the identity has changed."""
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
         first = outcomes[0]
         if type(first) is not Refused or first.code != IDENTITY_CHANGED:
             self.owner.completed(request_id, revision, outcomes)
-        elif self.is_second:
+        elif self.retries == _RETRIES_MAX:
             self.owner.failed(request_id, Denied(first.message))
         else:
             self.principal.offer_again(
-                self.commands, self.owner, request_id, self.client, self.protocol
+                self.commands, self.owner, request_id, self.client, self.protocol, self.retries + 1
             )
 
     def failed(self, request_id: int, error: WaypostError) -> None:

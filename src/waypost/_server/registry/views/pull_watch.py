@@ -99,7 +99,7 @@ async def follow(
 
     An empty service name selects all services. In that case, a nonempty ``only`` restricts the
     services in snapshots. If the reader is slow, intermediate changes are skipped and only the
-    latest state is yielded.
+    latest state is yielded. A change of grants causes a new snapshot, or ``Denied``.
     """
     reads.admit("watch")
     if not await reads.has_reached(since):
@@ -108,11 +108,17 @@ async def follow(
     for name in only:
         if reads.catalog.shows(name) and (since or reads.catalog.service(name) is None):
             reads.require_sites(name)
-    sees_by = principal is not None and principal.sees_authors(service)
     with share_of(None if principal is None else principal.usage, "event streams", FEEDS_MAX):
-        feed = Feed(reads, service, since, WatchOptions(sees_by=sees_by, only=only))
-        try:
-            while True:
-                yield await feed.take()
-        finally:
-            feed.close()
+        while True:
+            grants = principal and principal.identity.grants
+            sees_by = principal is not None and principal.sees_authors(service)
+            feed = Feed(reads, service, since, WatchOptions(sees_by=sees_by, only=only))
+            since = 0
+            try:
+                while True:
+                    item = await feed.take()
+                    if principal is not None and principal.identity.grants != grants:
+                        break
+                    yield item
+            finally:
+                feed.close()

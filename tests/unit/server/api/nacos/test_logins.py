@@ -161,6 +161,24 @@ async def test_login_token_is_scoped_unforgeable_and_expires(nacos: NacosHarness
 
 
 @pytest.mark.parametrize("is_secured", [True])
+@pytest.mark.parametrize("lost", ["register", "resolve", "keys_read"])
+async def test_connection_ends_only_with_a_grant_that_it_uses(nacos: NacosHarness, lost: str):
+    peer = await logged_in(nacos, "shop", keys=("*",))
+    await peer.register("shop", 1)
+    await peer.subscribe("pay")
+    listened = [{"dataId": "a"}]
+    await peer.request("ConfigBatchListenRequest", listen=True, configListenContexts=listened)
+    used = {"register": ("shop",), "resolve": ("pay",), "keys_read": ("nacos/",)}
+
+    await administer(nacos.server, "allow", "shop", Grants(**used), replaces=True)
+    assert await peer.find("shop") == [1]
+
+    del used[lost]
+    await administer(nacos.server, "allow", "shop", Grants(**used), replaces=True, anyway=True)
+    await peer.closed.wait()
+
+
+@pytest.mark.parametrize("is_secured", [True])
 async def test_revocation_ends_connection_instances_and_login(nacos: NacosHarness):
     peer, other = await logged_in(nacos, "shop"), await logged_in(nacos, "other")
     await peer.register("shop", 1)

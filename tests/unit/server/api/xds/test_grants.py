@@ -117,7 +117,7 @@ def test_missing_or_unknown_token_is_unauthenticated(registry: Registry) -> None
         assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
 
 
-def test_new_grants_end_the_stream_and_apply_on_reconnect(registry: Registry) -> None:
+def test_new_grants_apply_to_an_open_stream(registry: Registry) -> None:
     registry.register("orders", "o-1", 81)
     allow(registry, "ann", Grants(admin=True))
     allow(registry, "web", Grants(resolve=("pay",)))
@@ -125,14 +125,15 @@ def test_new_grants_end_the_stream_and_apply_on_reconnect(registry: Registry) ->
     metadata = ("x-consul-token", token_for("web"))
     stream = Stream(registry, SOTW, metadata)
     stream.request(EDS, "orders")
-    assert ports(stream.receive()) == set()
+    response = stream.receive()
+    assert ports(response) == set()
 
-    allow(registry, "web", Grants(resolve=("*",)))
+    for pattern, expected in (("*", {81}), ("pay", set())):
+        stream.respond(response, "orders")
+        allow(registry, "web", Grants(resolve=(pattern,)))
 
-    assert code_of(stream) == grpc.StatusCode.UNAVAILABLE
-    stream = Stream(registry, SOTW, metadata)
-    stream.request(EDS, "orders")
-    assert ports(stream.receive()) == {81}
+        response = stream.receive()
+        assert ports(response) == expected
     stream.end()
 
 
