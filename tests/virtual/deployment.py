@@ -14,6 +14,7 @@ import asyncio
 import itertools
 import math
 import secrets
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -114,8 +115,8 @@ class Deployment:
         self.faults: list[Fault] = []
         self.failed_requests: list[FailedRequest] = []
         self.missed_drains: list[MissedDrain] = []
-        self.rotations_s: list[float] = []
-        """When the agents' default token was replaced."""
+        self.counts = Counter[str]()
+        """The figures that the search prints in addition to the calls."""
         self.planned_end_s = math.inf
         """When the steps of a generated scenario end if no operation takes any time."""
         self._tokens: dict[str, str] = {}
@@ -264,7 +265,6 @@ class Deployment:
         for name in names:
             await self._set_token(AccessRequest("rotate", name, ms=_OVERLAP_MS))
         self._write(_APPS, self._tokens[_APPS])
-        self.rotations_s.append(self.world.elapsed_s)
 
     async def rotate_secret(self) -> None:
         """Begin a rotation of the cluster secret. The clients keep the old fingerprint.

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from simulator.checkers.minimise import ddmin
-from tests.virtual import sequences
+from tests.virtual import access, sequences
 from tests.virtual import steps as incidents
 from tests.virtual.deployment import Deployment
 from tests.virtual.verdict import Finding, count_calls
 from tests.virtual.world import VirtualWorld
 
-KINDS: Final = {"incidents": incidents, "deploys": sequences}
+KINDS: Final = {"incidents": incidents, "deploys": sequences, "access": access}
 """The modules that generate and perform each kind of scenario."""
 _SCENARIO_S: Final = 2400
 """A scenario that takes longer is stuck. Three deploys and the healing can need 2,160 s."""
@@ -84,7 +84,7 @@ async def _perform(
             findings = await KINDS[kind].perform(deployment, setup, steps)
     except (AssertionError, TimeoutError) as error:
         findings = [Finding("failed step", str(error) or "An operation did not end.")]
-    return findings, count_calls(deployment)
+    return findings, Counter({**count_calls(deployment), **deployment.counts})
 
 
 def shrink(failed: Run) -> Run:

@@ -27,6 +27,13 @@ def test_generated_deploys_keep_the_properties(seed: int) -> None:
     assert not result.unexplained, result.report()
 
 
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_generated_changes_of_access_cut_off_no_client(seed: int) -> None:
+    result = search.run(seed, kind="access")
+
+    assert not result.unexplained, result.report()
+
+
 @pytest.mark.parametrize(
     "seed", [7, *(pytest.param(seed, marks=pytest.mark.prove) for seed in range(8, 27))]
 )
