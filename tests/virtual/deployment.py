@@ -259,7 +259,7 @@ class Deployment:
         """Rotate the agents' default token, and the first token of each Python application.
 
         A Python client uses its new token from its next start. Repeated rotations before that
-        would end its old token early, because an identity has only a few tokens.
+        would be refused, because an identity has only a few tokens.
         """
         names, self._unrotated = [*self._unrotated, _APPS], []
         for name in names:

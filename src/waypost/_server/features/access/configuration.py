@@ -84,15 +84,12 @@ class ConfigurationOperations:
         writes = [change for change in changes if change.action in ("add", "change", "take")]
         if not is_review:
             command = await self._admit(command, writes, is_diff=request.action == "diff")
-        # Only an admin or a reviewing viewer gets here with such changes, and may see all clients.
+        in_use = self._identities.in_use
+        if not request.anyway and (refusal := await in_use.refusal_of(command, changes)):
+            if request.action == "apply":
+                raise Rejected(refusal)
+            return replace(result, refusal=refusal)
         kinds = {change.kind for change in changes if change.is_write}
-        if kinds & {"identities", "trust"} and not request.anyway:
-            try:
-                await self._identities.in_use.require_harmless(command)
-            except Rejected as error:
-                if request.action == "apply":
-                    raise
-                return replace(result, refusal=error.message)
         if request.action == "diff" or not kinds:
             return result
         unwrap((await self._registry.write_setting([command])).outcomes[0])

@@ -10,13 +10,15 @@ The result names the clients of all tenants. Only admins and viewers may receive
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from copy import copy
 from functools import cache, partial
 from typing import Final
 
 import msgspec
 from msgspec.structs import astuple
 
-from waypost._protocol.commands import CloseLockSession, Command, DropKey, ReadKey, Refused
+from waypost._protocol.commands import Apply, CloseLockSession, Command, DropKey, ReadKey, Refused
+from waypost._protocol.declarations import EntryChange
 from waypost._protocol.identities import (
     DNS,
     IMPLIED,
@@ -81,11 +83,17 @@ class InUseCheck:
 
     async def require_harmless(self, command: Command) -> None:
         """Raise ``Rejected`` with a list of the clients if a command would cut off any."""
-        if lines := await self.cut_off_by(command):
-            raise Rejected(
-                f"This change would cut off clients: {'; '.join(lines)}. Update or stop them "
-                "first, or pass --anyway."
-            )
+        if refusal := _refusal(await self.cut_off_by(command)):
+            raise Rejected(refusal)
+
+    async def refusal_of(self, command: Apply, changes: list[EntryChange]) -> str:
+        """Return the message that lists the clients that a configuration would cut off, or ""."""
+        writes = [change for change in changes if change.is_write]
+        lines = first_lines(_ended_lanes(self._node.catalog, command, writes))
+        # Only an admin or a reviewing viewer can have such changes, and may see all clients.
+        if any(change.kind in ("identities", "trust") for change in writes):
+            lines += await self.cut_off_by(command)
+        return _refusal(lines)
 
     async def cut_off_by(self, command: Command, *, may_wait: bool = True) -> list[str]:
         """Describe the clients that a command would cut off, other than the current one."""
@@ -195,6 +203,25 @@ class InUseCheck:
             for grants in loss.grants[identity]
         )
         return any(not _allows(after, part) and _allows(before, part) for part in parts)
+
+
+def _refusal(lines: list[str]) -> str:
+    fix = "Update or stop them first, or pass --anyway."
+    return f"This change would cut off clients: {'; '.join(lines)}. {fix}" if lines else ""
+
+
+def _ended_lanes(catalog: Catalog, command: Apply, writes: list[EntryChange]) -> Iterator[str]:
+    before, after = catalog.declarations, copy(catalog.declarations)
+    keys = {change.key for change in writes}
+    after.services = command.services | {
+        name: each for name, each in before.services.items() if ("services", name) not in keys
+    }
+    after.namespaces = command.namespaces | {
+        name: each for name, each in before.namespaces.items() if ("namespaces", name) not in keys
+    }
+    for service in catalog.services.lanes:
+        if before.allows_lanes(service) and not after.allows_lanes(service):
+            yield f"{service} has instances in lanes and would no longer allow lanes"
 
 
 def _effect(
