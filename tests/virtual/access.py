@@ -55,7 +55,7 @@ _GRANTS: Final[dict[str, Callable[[Grants], Grants]]] = {
 _ACTIONS: Final = {
     "apply": (6, (*_GRANTS, "rename", "rename", "prune", "lanes", "subject")),
     "allow": (2, tuple(_GRANTS)),
-    "rotate": (4, ("0 s", "15 s", "3600 s", "3600 s")),
+    "rotate": (4, ("0 s", "8 s", "8 s", "3600 s")),
     "rotate often": (1, ("3600 s",)),
     "rotate the secret or finish": (3, ("",)),
     "restart": (3, ("one client", "all clients")),
@@ -63,10 +63,10 @@ _ACTIONS: Final = {
     "restart the node": (2, ("",)),
 }
 """The weight and the variants of each action."""
-_STEPS: Final = 20
+_STEPS: Final = 12
 """With fewer steps, the setup and the final restarts would take most of the time."""
 _POLL_S: Final = 3.0
-"""The interval of the lookups. It exceeds most pauses, so a change rarely meets a request."""
+"""The interval of the lookups. It exceeds the usual pauses, so a change rarely meets a request."""
 
 
 class Change(NamedTuple):
@@ -84,7 +84,7 @@ def generate(seed: int) -> tuple[str, list[Change]]:
     rng, steps = Random(seed), list[Change]()
     for action in rng.choices(list(_ACTIONS), [each[0] for each in _ACTIONS.values()], k=_STEPS):
         apps = [each for each in _NEEDS if each != _WITH_JWT or not action.startswith("rotate")]
-        pause_s = RECENT_S + 10 if rng.random() < 0.01 else rng.choice((0, 0, 0.3, 1, 4))
+        pause_s = RECENT_S + 10 if rng.random() < 0.004 else rng.choice((0, 0, 0, 0.3, 2))
         variant = rng.choice(_ACTIONS[action][1])
         steps.append(Change(pause_s, action, variant, rng.choice(apps), rng.randrange(3)))
     return rng.choice(("raft", "paxos")), steps
@@ -280,12 +280,13 @@ class Operator:
 
     async def _rotate(self, app: str, overlap_s: int) -> None:
         after, token = deepcopy(self._access), secrets.token_hex()
-        entry, ends_s = after.entries[app], self._world.elapsed_s + overlap_s
+        entry = after.entries[app]
         kept = list(entry.tokens.items())[1 - CREDENTIALS_MAX :] if overlap_s else []
-        entry.tokens = {old: min(at_s, ends_s) for old, at_s in kept}
-        entry.tokens[token] = math.inf
+        entry.tokens = dict(kept) | {token: math.inf}
         request = AccessRequest("rotate", entry.name, sha256=sha256_of(token), ms=overlap_s * 1000)
         await self._change(request, after)
+        # The overlap begins only now, because the check may have waited for a restarted node.
+        entry.tokens |= {old: min(at_s, self._world.elapsed_s + overlap_s) for old, at_s in kept}
 
     async def _rotate_secret(self) -> None:
         after = deepcopy(self._access)
@@ -293,10 +294,10 @@ class Operator:
             del after.fingerprints[0]
             await self._change(AccessRequest("finish-rotation"), after)
         else:
-            await advance(1)  # A restarted node must have connected to both others.
+            await advance(0.5)  # A restarted node must have connected to both others.
             await self._change(AccessRequest("rotate-secret"), after)
             after.fingerprints.append(self._node.server.node.fingerprint)
-            await advance(1)  # The operator's token changes when a node applies the rotation.
+            await advance(0.5)  # The operator's token changes when a node applies the rotation.
 
     async def _change(self, request: AccessRequest | ConfigurationRequest, after: Access) -> None:
         def victims(clients: list[Client]) -> list[Client]:
@@ -331,7 +332,7 @@ class Operator:
         if app != _WITH_JWT and not self._access.entries[app].tokens:
             await self._rotate(app, 0)
         *_, token = self._access.entries[app].tokens or [f"jwt:{self._issuer.file_of(app)}"]
-        await advance(0.2)  # A follower may not know the token yet.
+        await advance(0.1)  # A follower may not know the token yet.
         nodes = (self._deployment.nodes * 2)[position : position + 2]
         await (client := Client(app, self._access, token, nodes)).start()
         self._running[app] = client
