@@ -162,7 +162,7 @@ async def test_disconnected_client_fails_only_the_running_drain(server: LocalSer
     await secure(server)
     async with connect(server, "web", identity="shop"):
         task = await begin_drain(server, 1_000)
-        await allow(server, "shop", Grants(resolve=("web", "more")))
+        await allow(server, "shop", Grants(namespace="other"))
         await wait_until(lambda: not consumers(server), "the node has ended the stream")
 
     assert await task == (1, 1)
