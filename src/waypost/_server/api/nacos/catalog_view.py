@@ -27,6 +27,7 @@ from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
+from waypost._server.registry.auth.needs import RESOLVE
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.views.interface import ReadView
@@ -478,4 +479,6 @@ def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName,
     found = tuple(
         each for each in name.services if may_request(principal.identity, wire.RESOLVE, each)
     )
+    if found:
+        principal.needs.add(RESOLVE, name.plain if name.plain in found else found[0])
     return name.services if name.plain in found else found

@@ -9,6 +9,7 @@ from typing import Any, Final
 from waypost._protocol.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.xds.stream import Receipt, XdsStream
 from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.needs import RESOLVE
 from waypost._server.registry.auth.principals import Principal, identity_name
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.operations.services import NodeRegistry
@@ -59,6 +60,8 @@ class XdsConsumer:
             self._denied.discard(service)
             if is_subscribed and shows(service):
                 self._services.add(service)
+                if self._principal is not None:
+                    self._principal.needs.add(RESOLVE, service)
             elif is_subscribed:
                 self._denied.add(service)
                 self._client_info.note("denied", f"resolve {service}")

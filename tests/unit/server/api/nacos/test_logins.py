@@ -14,6 +14,7 @@ from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.api.nacos import logins
 from waypost._server.interop.nacos.names import read_name
 from waypost._server.registry.auth import limits
+from waypost.errors import Rejected
 
 LIST = "GET /v1/ns/instance/list"
 SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}
@@ -174,6 +175,8 @@ async def test_connection_ends_only_with_a_grant_that_it_uses(nacos: NacosHarnes
     assert await peer.find("shop") == [1]
 
     del used[lost]
+    with pytest.raises(Rejected, match="could no longer"):
+        await administer(nacos.server, "allow", "shop", Grants(**used), replaces=True)
     await administer(nacos.server, "allow", "shop", Grants(**used), replaces=True, anyway=True)
     await peer.closed.wait()
 

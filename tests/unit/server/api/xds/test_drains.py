@@ -17,6 +17,7 @@ from waypost._protocol.admin_wire import AccessRequest
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.api.xds import server as xds_server
 from waypost._server.api.xds.resources import EDS
+from waypost.errors import Rejected
 
 LONG_MS = int(TIMEOUT_S * 1000)
 
@@ -156,6 +157,13 @@ async def test_denied_client_is_logged_and_delays_no_drain(
         assert ("denied", "resolve pay") in notes
         assert consumers(server) == [("shop", "web")]
         assert await drain(server, service="pay") == (0, 0)
+
+
+async def test_grant_of_a_subscription_is_in_use(server: LocalServer) -> None:
+    await secure(server)
+    async with connect(server, "web", identity="shop"):
+        with pytest.raises(Rejected, match="resolve 'web'"):
+            await server.features.identities.handle(AccessRequest("allow", "shop", replaces=True))
 
 
 async def test_disconnected_client_fails_only_the_running_drain(server: LocalServer) -> None:
