@@ -1,15 +1,13 @@
 """A change of grants fails only the open requests that need a removed grant."""
 
 import asyncio
-import itertools
 from collections.abc import AsyncIterator
 
 import pytest
 
-import waypost
 from tests.support.agents import running
 from tests.support.nodes import LocalServer
-from tests.support.secured import administer, allow, bearer, connection_string_for
+from tests.support.secured import administer, allow, bearer, connected, connection_string_for
 from waypost._protocol.commands import PutIdentity
 from waypost._protocol.identities import Grants
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
@@ -32,29 +30,30 @@ async def narrow(server: LocalServer, *names: str) -> None:
 async def test_writes_survive_a_series_of_changes(
     server: LocalServer, token: str, api: str
 ) -> None:
-    async def change() -> None:
-        with using_principal(OperatorPrincipal(server.node.writes)):
-            for number in range(10):
-                grants = Grants(("web", f"unused-{number}"), keys=("*",))
-                await server.registry.write([PutIdentity("web", grants, b"", replaces=True)])
+    changes = [Grants(("web", f"unused-{number}"), keys=("*",)) for number in range(15)]
+
+    def change() -> None:
+        if changes:
+            # This is faster than a commit, so the retry of a write meets another change.
+            asyncio.get_running_loop().call_later(0.0002, change)
+            with using_principal(OperatorPrincipal(server.node.writes)):
+                server.registry.submit([PutIdentity("web", changes.pop(), b"", replaces=True)])
 
     own = connection_string_for(server, await allow(server, "m1", agent=("m1",)))
-    native = waypost.connect(connection_string_for(server, token), cache_dir=None)
-    async with running(own) as agent, native as registry:
+    native = connected(server, token)
+    async with running(own) as agent, native as peer:
         client, path = (agent.client, "kv/a") if api == "agent" else (server.client, "/v1/kv/a")
-        ports = itertools.count(1)
 
         async def write() -> None:
             if api == "native":
-                await registry.register("web", host="127.0.0.1", port=next(ports))
+                await peer.register("web", "1")
             else:
                 (await client.put(path, content="1", headers=bearer(token))).raise_for_status()
 
         await write()
-        changing = asyncio.create_task(change())
-        while not changing.done():
+        change()
+        while changes:
             await write()
-        await changing
 
 
 @pytest.mark.usefixtures("token")
