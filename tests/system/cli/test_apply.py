@@ -23,7 +23,7 @@ ORDERS = """
 min_instances = 2
 rollout = { steps = [1, 10, 50, 100], hold = "5m", automatic = true }
 """
-PRUNE_ALL = "--prune", "--anyway"
+NOTHING = "[services]"
 TEAMS = """
 [identities.shop]
 operate = ["orders", "cart"]
@@ -109,11 +109,13 @@ def test_prune_removes_only_the_entries_of_its_source_and_namespace(site: Site) 
 def test_deleted_identity_is_reported_in_another_namespace(site: Site) -> None:
     site.apply("[identities.leaver]")
 
-    elsewhere = site.apply("", "--namespace", "staging", *PRUNE_ALL)
+    elsewhere = site.apply(NOTHING, "--namespace", "staging", "--prune")
 
     assert elsewhere.out.startswith("? [identities.leaver]")
     assert "only with --namespace /" in elsewhere.out
-    assert site.apply("", "--namespace", "/", *PRUNE_ALL).out.startswith("- [identities.leaver]")
+    assert site.apply(NOTHING, "--namespace", "/", "--prune").out.startswith(
+        "- [identities.leaver]"
+    )
 
 
 def test_identity_applies_in_its_default_namespace(site: Site) -> None:
@@ -166,7 +168,7 @@ def test_only_an_admin_takes_over_the_entry_of_a_team(site: Site) -> None:
         denied = site.send("apply", ORDERS, "--take-over", "--anyway", by="rival", file=file)
         assert (denied.code, "Only an admin" in denied.err) == (4, True)
     site.apply(ORDERS, "--take-over")
-    site.apply("", *PRUNE_ALL, by="shop")
+    site.apply(NOTHING, "--prune", by="shop")
     assert site.names() == ["ads", "orders"]
     lines = map(json.loads, site.run("audit", "--by", "operator").out.splitlines())
     assert ("take-entry", "services.orders") in [
@@ -180,7 +182,7 @@ def test_tokens_survive_a_change_and_end_with_the_entry(site: Site) -> None:
 
     site.apply(TEAMS.replace('"cart"', '"ads"') + "[services.ads]")
     assert site.names(by="shop") == ["ads"]
-    site.apply("", *PRUNE_ALL)
+    site.apply(NOTHING, "--prune")
     assert "The token is unknown" in site.run("export", by="shop").err
 
 
@@ -197,15 +199,15 @@ def test_identity_from_allow_is_pruned_only_after_it_was_taken_over(site: Site) 
     exported = site.run("export").out
 
     site.apply(exported)
-    site.apply("", *PRUNE_ALL)
+    site.apply(NOTHING, "--prune")
     assert site.names("identities") == ["orders"]
     site.apply(exported, "--take-over")
     site.run("revoke", "orders")
     site.run("allow", "orders")
-    site.apply("", *PRUNE_ALL)
+    site.apply(NOTHING, "--prune")
     assert site.names("identities") == ["orders"]
     site.apply(exported, "--take-over")
-    site.apply("", *PRUNE_ALL)
+    site.apply(NOTHING, "--prune")
     assert site.names("identities") == []
 
 
@@ -240,7 +242,8 @@ def test_changed_trust_rule_ends_only_the_logins_that_it_refuses(site: Site) -> 
 
     site.apply(rule + 'claims.sub = "shop:orders"', "--anyway")
     assert site.server.node.catalog.service_names() == ["orders"]
-    site.apply("", *PRUNE_ALL)
+    assert "cut off" in site.send("apply", NOTHING, "--prune").err
+    site.apply(NOTHING, "--prune", "--anyway")
     assert site.server.node.catalog.service_names() == []
 
 
@@ -251,7 +254,7 @@ def test_restore_without_trust_rules_leaves_nothing_to_prune(site: Site) -> None
     restore(backup, data, name="r", revoke_all=True)
 
     with server_in_thread(NodeConfig(name="r", data_dir=str(data))) as thread:
-        assert Site(site.cli, thread.server).apply("", *PRUNE_ALL).out.startswith("No changes.")
+        assert Site(site.cli, thread.server).apply(NOTHING, "--prune").out.startswith("No changes.")
 
 
 def test_secret_url_stays_out_of_all_output(site: Site) -> None:
@@ -314,9 +317,9 @@ def test_prune_refuses_a_file_without_entries(site: Site) -> None:
         (directory / f"{name}.toml").write_text(f'source = "shop"\n[services.{name}]')
     site.run("apply", str(directory))
 
-    for text in "", 'source = "shop"\n[services]':
+    for text in "", 'source = "shop"':
         (file := directory / "b.toml").write_text(text)
         for action, path in ("diff", directory), ("apply", directory), ("apply", file):
-            refused = site.run(action, str(path), "--prune")
+            refused = site.run(action, str(path), "--prune", "--anyway")
             assert (refused.code, "b.toml declares no entries" in refused.err) == (64, True)
     assert site.names() == ["a", "b"]

@@ -67,8 +67,9 @@ def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
             }
             assert entries == shown(configuration)
             validator.validate(tomllib.loads(file.read_text("utf-8")))
-            assert cli.run("diff", str(file), "--prune", "--anyway", server=server).code == 0
-            assert cli.run("apply", str(file), "--prune", "--anyway", server=server).code == 0
+            options = ["--prune"] if entries else []
+            assert cli.run("diff", str(file), *options, server=server).code == 0
+            assert cli.run("apply", str(file), *options, server=server).code == 0
             asyncio.run(request_configuration(server, request))
             assert len(writes) == after
 

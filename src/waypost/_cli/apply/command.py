@@ -15,6 +15,7 @@ from waypost._cli.apply.files import Written, entry_text, line_text, read_config
 from waypost._cli.apply.tables import TABLES, schema_text, table_of, values_of
 from waypost._cli.client_calls import default_namespace, run
 from waypost._cli.options import (
+    anyway_option,
     json_option,
     namespace_option,
     server_option,
@@ -39,11 +40,7 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
         is_flag=True,
         help="Remove the entries that this source has applied, but that it no longer has.",
     ),
-    click.option(
-        "--anyway",
-        is_flag=True,
-        help="Proceed even if the change cuts off running clients, or prunes for an empty file.",
-    ),
+    anyway_option,
     click.option(
         "--take-over",
         is_flag=True,
@@ -111,18 +108,16 @@ async def _send(
         read_configuration(path, "any")  # An invalid file is reported even without a registry.
         raise
     source, written, empty_files = read_configuration(path, namespace)
-    if prune and empty_files and not anyway:
+    if prune and empty_files:
         raise Invalid(
             f"{empty_files[0]} declares no entries, as if its template had failed. Repair or "
-            "delete the file, or pass --anyway to prune its former entries."
+            "delete the file, or add the line [services] if it is meant to be empty."
         )
     header = Apply(source, prunes=prune, namespace=namespace, takes_over=take_over)
     wanted = header.with_entries({key: each.entry for key, each in written.items()})
     validate_header(wanted)
-    if (
-        len(wire.encode(request := ConfigurationRequest(action, wanted, anyway)))
-        > REQUEST_BYTES_MAX
-    ):
+    request = ConfigurationRequest(action, wanted, anyway)
+    if len(wire.encode(request)) > REQUEST_BYTES_MAX:
         raise Invalid("The configuration is too large. Divide it, and apply each part.")
     try:
         result = await request_configuration(server, request)

@@ -51,7 +51,7 @@ class Configuration(NamedTuple):
     source: str
     entries: dict[EntryKey, Written]
     empty_files: list[Path]
-    """The files that declare no entry."""
+    """The files that have no table, not even an empty one."""
 
 
 def read_configuration(path: Path, namespace: str) -> Configuration:
@@ -64,7 +64,7 @@ def read_configuration(path: Path, namespace: str) -> Configuration:
         document = _parse(file)
         if "source" in document:
             source = _source_of(file, document.pop("source"), source)
-        if not any(document.values()):
+        if not document:
             empty_files.append(file)
         for key, written in _entries_of(file, document, namespace):
             if (first := entries.setdefault(key, written)) is not written:
