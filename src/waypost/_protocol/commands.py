@@ -693,7 +693,7 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     namespace: str = ""
     """The default namespace that the client has added to the names. It limits the pruning."""
     takes_over: bool = False
-    """Whether the entries move to this source from another source or none. Only for admins."""
+    """Whether the entries move to this source from another source or none."""
 
     @property
     def count(self) -> int:

@@ -166,7 +166,7 @@ def test_only_an_admin_takes_over_the_entry_of_a_team(site: Site) -> None:
 
     for file in "ab":
         denied = site.send("apply", ORDERS, "--take-over", "--anyway", by="rival", file=file)
-        assert (denied.code, "Only an admin" in denied.err) == (4, True)
+        assert (denied.code, "hand it over" in denied.err) == (4, True)
     site.apply(ORDERS, "--take-over")
     site.apply(NOTHING, "--prune", by="shop")
     assert site.names() == ["ads", "orders"]
@@ -174,6 +174,17 @@ def test_only_an_admin_takes_over_the_entry_of_a_team(site: Site) -> None:
     assert ("take-entry", "services.orders") in [
         (did["what"], did.get("entry")) for line in lines for did in line["did"]
     ]
+
+
+def test_team_takes_an_offered_entry_and_renames_its_source(site: Site) -> None:
+    site.apply(TEAMS + ORDERS, file="admin")
+    assert site.send("apply", ORDERS, "--take-over", by="shop").code == 4
+
+    site.apply('source = "for shop"' + ORDERS, "--take-over")
+
+    assert site.send("apply", ORDERS, "--take-over", by="rival").code == 4
+    for file in "old", "new":
+        assert "1 taken over" in site.apply(ORDERS, "--take-over", by="shop", file=file).out
 
 
 def test_tokens_survive_a_change_and_end_with_the_entry(site: Site) -> None:

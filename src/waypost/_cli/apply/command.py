@@ -44,7 +44,7 @@ _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_
     click.option(
         "--take-over",
         is_flag=True,
-        help="Move the entries to this source from another source or none. Only for admins.",
+        help="Move the entries to this source from another one of yours, or from any as an admin.",
     ),
     namespace_option,
     server_option,

@@ -66,6 +66,11 @@ class Applicant(NamedTuple):
     def acts_for(self, source: EntrySource) -> bool:
         return self.grants.admin or source.identity in ("", self.identity)
 
+    def may_take(self, source: EntrySource) -> bool:
+        """Return True for an admin, the source's identity, and NAME if the source is "for NAME"."""
+        is_offered = source.name == f"for {self.identity}"
+        return self.grants.admin or source.identity == self.identity or is_offered
+
 
 def applicant_of(catalog: Catalog, name: str) -> Applicant:
     """Return the rights of an identity, or those of an anonymous client if the name is empty."""
@@ -108,8 +113,6 @@ def stored_entry(catalog: Catalog, key: EntryKey) -> Entry | None:
 
 def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryChange] | Refused:
     """Return the effect of a command on its entries and on the stale ones, or a refusal."""
-    if command.takes_over and not applicant.grants.admin:
-        return Refused(Denied.code, "Only an admin may take entries over. Remove --take-over.")
     sources, wanted = catalog.declarations.sources, command.entries()
     changes = list[EntryChange]()
     for key, entry in wanted.items():
@@ -117,6 +120,8 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
             return _refused(key, Refused(Denied.code, _needed_grant(key)))
         written = entry.as_written if isinstance(entry, DeclaredService) else entry
         source, before = sources.get(key), stored_entry(catalog, key)
+        if command.takes_over and source is not None and not applicant.may_take(source):
+            return _refused(key, _conflict(command, source, applicant))
         is_own = source is not None and source.name == command.source and applicant.acts_for(source)
         action: EntryAction = "add" if before is None else "change"
         if written == before:
@@ -124,7 +129,7 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
                 "take" if command.takes_over and source != applicant.source_of(command) else "keep"
             )
         elif source is not None and not (is_own or command.takes_over):
-            return _refused(key, _conflict(command, source))
+            return _refused(key, _conflict(command, source, applicant))
         changes.append(EntryChange(*key, action, None if is_own and action != "take" else source))
     stale = (key for key, source in sources.items() if source.name == command.source)
     for key in sorted(key for key in stale if key not in wanted):
@@ -145,14 +150,12 @@ def _needed_grant(key: EntryKey) -> str:
     return f"The entry needs the grant 'operate' for {pattern!r}. Ask an admin for that grant."
 
 
-def _conflict(command: Apply, source: EntrySource) -> Refused:
+def _conflict(command: Apply, source: EntrySource, applicant: Applicant) -> Refused:
     owner = f"the source {source.name!r}"
     if source.name == command.source:
         owner = f"the identity {source.identity!r}, which has applied a source of the same name"
-    return Refused(
-        Rejected.code,
-        f"The entry belongs to {owner}. Change it there, or use --take-over as an admin.",
-    )
+    fix = "pass --take-over" if applicant.may_take(source) else "ask its owner to hand it over"
+    return Refused(Rejected.code, f"The entry belongs to {owner}. Change it there, or {fix}.")
 
 
 def _refused(key: EntryKey, refused: Refused) -> Refused:
