@@ -213,6 +213,11 @@ def rotate(
                 )
             click.confirm("Rotate the cluster secret?", abort=True, err=True)
         state = await request_access(server, request)
+        if finish:
+            warn(
+                "HTTPS and xDS clients that trust only the old CA can no longer connect, and the "
+                "nodes cannot detect them. Give them the certificate from 'waypost ca'."
+            )
         if not output.is_for_people():
             output.print_json({"fingerprint": state.fingerprint, "sent_to": state.sent_to})
         elif finish:

@@ -263,7 +263,8 @@ class Replies:
         return self._build_reply(data, question, over_tcp, scope, dated)
 
     def _note(self, answer: ZoneAnswer | LargeAnswer, scope: DnsScope | None) -> None:
-        if len(self._lookups) < NEEDS_MAX and (
+        # One lookup above the limit makes ``Needs`` count all services as used.
+        if len(self._lookups) <= NEEDS_MAX and (
             isinstance(answer, LargeAnswer) or not answer.is_negative
         ):
             self._lookups[answer.services] = "" if scope is None else scope.namespace

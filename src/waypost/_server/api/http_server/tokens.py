@@ -52,9 +52,8 @@ def consul_token(request: Request, *, allows_query: bool, is_enforced: bool) -> 
         raise Unauthenticated(
             "The token was sent in the URL, where proxies and logs can record it. Replace the "
             "token with 'waypost rotate NAME --old 0s --anyway' (or 'waypost revoke NAME' for a "
-            "login), and "
-            "send the new one in the 'X-Consul-Token' header. If the client cannot do that, use "
-            "HTTPS and start the nodes with --allow-query-token."
+            "login), and send the new one in the 'X-Consul-Token' header. If the client cannot do "
+            "that, use HTTPS and start the nodes with --allow-query-token."
         )
     return sent_token(request.headers)
 

@@ -20,6 +20,7 @@ from msgspec.structs import astuple
 from waypost._protocol.commands import Apply, CloseLockSession, Command, DropKey, ReadKey, Refused
 from waypost._protocol.declarations import EntryChange
 from waypost._protocol.identities import (
+    ANYONE,
     DNS,
     IMPLIED,
     OPERATOR,
@@ -29,6 +30,7 @@ from waypost._protocol.identities import (
     may_register,
 )
 from waypost._protocol.key_names import quoted_key
+from waypost._protocol.trust_rules import rule_name_of
 from waypost._protocol.wire import encode
 from waypost._server.catalog.apply import COMMANDS
 from waypost._server.catalog.history import Author
@@ -152,12 +154,19 @@ class InUseCheck:
         if (loss.new_mode == "enforced" and self._clients.is_unsecured(client)) or (
             loss.new_mode and client.insecure_reason == NO_TLS
         ):
+            # Before enforcement, a client without a token has no principal to record its needs.
+            if client.identity == ANYONE and ANYONE in self._node.catalog.identities.by_name:
+                return f"would be refused, unless it has TLS and the grants of {ANYONE!r} suffice"
             return "would be refused"
         if loss.fingerprint and client.fingerprint == loss.fingerprint:
             return "uses the previous fingerprint"
         if loss.ends_secret and client.identity == OPERATOR:
             return "uses the cluster secret"
         if client.token_hash in loss.tokens:
+            # Only the claims of the old rule are stored, so the next login cannot be predicted.
+            is_revoked = None in loss.grants.get(client.identity, ())
+            if rule_name_of(client.identity) and not is_revoked:
+                return "would need a new login, which fails unless a rule accepts its JWT"
             return "uses a token that ends"
         if client.identity not in loss.grants or client.needs is None:
             return ""

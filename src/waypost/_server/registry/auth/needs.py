@@ -4,6 +4,8 @@ Recording is part of every permission check, so it only adds to a set. Registrat
 not recorded, because the catalog has their owners.
 """
 
+from collections.abc import Collection, Generator
+from contextlib import contextmanager
 from typing import Final
 
 from waypost._protocol import wire
@@ -43,13 +45,14 @@ _NAME_CHARS_MAX: Final = 1_024
 class Needs:
     """The permissions that one connection, or all HTTP requests of one identity, have used."""
 
-    __slots__ = ("__weakref__", "_earlier", "_others", "resolved")
+    __slots__ = ("__weakref__", "_earlier", "_others", "_watched", "resolved")
 
     def __init__(self) -> None:
         self.resolved: dict[ServiceName, None] = {}
         self._others: dict[Need, None] = {}
         self._earlier: dict[Need, int] = {}
         """The time at which ``expire`` has last found each need."""
+        self._watched: dict[object, Collection[ServiceName]] = {}
 
     def add(self, action: Action, name: str = "") -> None:
         if len(name) > _NAME_CHARS_MAX:
@@ -73,8 +76,18 @@ class Needs:
             for each in command.operations:
                 self.add_command(each)
 
+    @contextmanager
+    def watching(self, services: Collection[ServiceName]) -> Generator[None]:
+        """Count services as resolved throughout a stream, however long it is idle."""
+        self._watched[key := object()] = services
+        try:
+            yield
+        finally:
+            del self._watched[key]
+
     def all(self) -> list[Need]:
-        return [*self._latest(), *self._earlier]
+        watched = {(RESOLVE, name) for names in self._watched.values() for name in names}
+        return [*self._latest(), *self._earlier, *sorted(watched)]
 
     def expire(self, now_ns: int, since_ns: int) -> None:
         """Forget the needs that were last recorded before ``since_ns``."""

@@ -13,6 +13,7 @@ import msgspec
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import share_of
+from waypost._server.registry.auth.needs import Needs
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
@@ -108,7 +109,11 @@ async def follow(
     for name in only:
         if reads.catalog.shows(name) and (since or reads.catalog.service(name) is None):
             reads.require_sites(name)
-    with share_of(None if principal is None else principal.usage, "event streams", FEEDS_MAX):
+    usage, needs = (principal.usage, principal.needs) if principal else (None, Needs())
+    with (
+        share_of(usage, "event streams", FEEDS_MAX),
+        needs.watching([service] if service else only),
+    ):
         while True:
             grants = principal and principal.identity.grants
             sees_by = principal is not None and principal.sees_authors(service)

@@ -123,6 +123,13 @@ async def test_old_fingerprint_blocks_the_finish_and_alerts_after_it(server: Ser
         assert is_alerting(server)
 
 
+async def test_new_audience_needs_a_new_login(server: Server) -> None:
+    async with connected(server, await subject(server, "web@ci")):
+        rule = replace(server.node.catalog.identities.rules["ci"].as_added, audience="other")
+        with pytest.raises(Rejected, match="new login"):
+            await administer(server, "trust", rule=rule, replaces=True)
+
+
 async def test_trust_rule_keeps_the_grants_of_its_workloads(server: Server) -> None:
     async with connected(server, await subject(server, "web@ci")) as peer:
         await peer.resolve("orders")
@@ -168,6 +175,18 @@ async def test_poller_that_has_switched_tokens_does_not_count(server: Server) ->
                 f"http://{server.http_address}/v1/catalog/services", headers=bearer(token)
             )
             assert is_alerting(server) == (token == old)
+
+
+async def test_idle_event_stream_counts(server: Server) -> None:
+    url = f"http://{server.http_address}/api/v1/watch?service=orders"
+    headers = bearer(await allow(server, "web"))
+    async with (
+        httpx.AsyncClient(verify=False, headers=headers, trust_env=False) as http,
+        http.stream("GET", url),
+    ):
+        await asyncio.sleep(700)
+        with pytest.raises(Rejected, match="resolve 'orders'"):
+            await grant(server, "web", resolve=("pay",))
 
 
 async def test_dns_lookups_count(server: Server) -> None:
