@@ -116,6 +116,9 @@ def follow_runbook(m: GuideMachines, first: str, *, is_diskless: bool) -> None:
     options, copy, recover, move = blocks("Recover from a failed log entry").splitlines()
     others = "abc".replace(first, "")
     m.kill(*"abc")
+    if is_diskless:
+        start(m, first, "--accept-data-loss", "--shut-out=earlier-author")
+        assert "Nothing was discarded" in m.failure(first)[1]
     for name in "abc":
         m.started_with[name] += options.split()
     if is_diskless:

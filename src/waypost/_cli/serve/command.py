@@ -192,7 +192,7 @@ def _address_text(text: str) -> str:
     "--accept-data-loss",
     is_flag=True,
     help="Start even if the log is corrupt or etcd was restored from a backup. Unreadable "
-    "data is discarded. With --etcd, so is the log from an entry that cannot be applied.",
+    "data is discarded. With --etcd, so is the log from a failed entry that --shut-out names.",
 )
 @click.option("-v", "--verbose", count=True, help="Include debug messages in the log.")
 @click.option(

@@ -18,13 +18,14 @@ _LISTED_MAX: Final = 5
 class FailedEntry(CorruptData):
     """A bug interrupted the entry at ``index``, so the catalog must not be used any more."""
 
-    def __init__(self, index: int, writes: Iterable[Sequence[Command]], error: Exception) -> None:
+    def __init__(self, index: int, writes: Sequence[Sequence[Command]], error: Exception) -> None:
         super().__init__(
             f"Log entry {index} could not be applied, because {_some(map(_describe, writes))} "
             f"raised {type(error).__name__}. This is a bug. Follow "
             "docs/how-to/runbook.md#recover-from-a-failed-log-entry."
         )
         self.index = index
+        self.names = {name for write in writes for name in names_of(write)}
 
 
 def names_of(write: Sequence[Command]) -> set[str]:

@@ -146,7 +146,7 @@ async def open_node(
     settings = msgspec.structs.replace(node_settings or NodeSettings(), data_dir=data_dir)
     new_node = partial(Node, config.name, settings=settings, clock=clock, keys=keys)
     if config.etcd.endpoints:
-        return await _open_over_etcd(config, clock, on_fatal, new_node)
+        return await _open_over_etcd(config, clock, on_fatal, new_node, settings.shut_out)
     # A stack closes the disk only once, even if both the storage and this function clean up.
     cleanup = contextlib.ExitStack()
     if disk is None and config.data_dir:
@@ -180,6 +180,7 @@ async def _open_over_etcd(
     clock: Callable[[], int],
     on_fatal: Callable[[BaseException], None],
     new_node: Callable[[str, Catalog], Node],
+    shut_out: tuple[str, ...],
 ) -> Node:
     """Start a diskless node that stores its data in etcd.
 
@@ -193,7 +194,7 @@ async def _open_over_etcd(
         may_create = not (config.must_be_secured or config.secret_file)
         find = partial(find_epoch, client, etcd.prefix, may_create=may_create)
         if config.accept_data_loss:
-            await discard_failed_entry(client, etcd.prefix, *await find(), config.name)
+            await discard_failed_entry(client, etcd.prefix, *await find(), config.name, shut_out)
         cluster, epoch = await find(accept_restored=config.accept_data_loss)
         registry_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
     node = new_node(registry_id or f"{epoch.lineage:016x}", Catalog(version=V1))

@@ -36,29 +36,46 @@ def log_loss(found: Found, failed: FailedEntry) -> None:
 
 
 async def discard_failed_entry(
-    client: EtcdClient, root: str, cluster: str, epoch: Epoch, node: str
+    client: EtcdClient, root: str, cluster: str, epoch: Epoch, node: str, shut_out: tuple[str, ...]
 ) -> None:
-    """Discard the first entry that cannot be applied and all later ones, if there is one."""
+    """Discard the first entry that cannot be applied and all later ones, if there is one.
+
+    ``shut_out`` must name the failed write. Such a write cannot enter the log again, so options
+    that remain from this recovery do not confirm the next one.
+    """
     keys = keys_of(root, cluster, epoch)
     # Members with a data directory would not follow. They use 'waypost cluster recover'.
-    if NO_MEMBER not in epoch.members.values() or not (found := await read(client, keys, None)):
+    if NO_MEMBER not in epoch.members.values():
         return
+    while True:
+        # A node whose version can apply the entry keeps writing, so read the log after this.
+        is_in_use = bool((await client.range(rpc.range_request(keys.alive, keys.alive_end))).kvs)
+        if not (found := await read(client, keys, None)) or not (failed := _failure_in(found)):
+            return
+        if not shut_out or (failed.names and failed.names.isdisjoint(shut_out)):
+            log_loss(found, failed)
+            text = "Nothing was discarded, because --shut-out does not name the failed write."
+            log.error(text, exc_info=failed.__cause__)
+            raise failed
+        if not is_in_use:
+            break
+        log.warning("The recovery is waiting until all other nodes have stopped.")
+        await asyncio.sleep(_POLL_S)
+    log_loss(found, failed)
+    state = _state_before(found, failed.index)
+    new = replace(epoch, number=epoch.number + 1, first=failed.index, seal_ballot=ballot_in(epoch))
+    await open_epoch(client, root, cluster, new, node, lambda: dump(state), is_member=True)
+    log.warning(
+        "Recovered the state before entry %d. The old log is in %s/.", new.first, keys.prefix
+    )
+
+
+def _failure_in(found: Found) -> FailedEntry | None:
     try:
         _state_before(found, found.init.s + found.position.version)
     except FailedEntry as failed:
-        log_loss(found, failed)
-        # A node whose version can apply the entry would keep writing to the old log.
-        while (await client.range(rpc.range_request(keys.alive, keys.alive_end))).kvs:
-            log.warning("The recovery is waiting until all other nodes have stopped.")
-            await asyncio.sleep(_POLL_S)
-        state = _state_before(found, failed.index)
-        new = replace(
-            epoch, number=epoch.number + 1, first=failed.index, seal_ballot=ballot_in(epoch)
-        )
-        await open_epoch(client, root, cluster, new, node, lambda: dump(state), is_member=True)
-        log.warning(
-            "Recovered the state before entry %d. The old log is in %s/.", new.first, keys.prefix
-        )
+        return failed
+    return None
 
 
 def _batches(found: Found) -> dict[int, bytes]:
