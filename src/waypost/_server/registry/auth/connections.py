@@ -126,7 +126,10 @@ class ClientInfo(Holder):
 
     def forget(self) -> None:
         """Drop the principal, because the next request may have another. See ``lapsed``."""
-        if self.insecure_reason or (self.principal is not None and self.protocol == HTTP):
+        if (principal := self.principal) is not None and principal.last_request.at_ns:
+            # Calling ``remember`` for each request would add 4% to a lookup.
+            principal.last_request.at_ns = self._all.clients.clock()
+        elif self.insecure_reason or (principal is not None and self.protocol == HTTP):
             self._all.clients.remember(self)
         if self._usage is not None:
             self._all.lapsed.add(self)

@@ -97,6 +97,12 @@ def not_admitted(node: Node, message: str) -> Unauthenticated:
     return Unauthenticated(message, cluster=node.cluster if node.age_ms <= CUT_OFF_MS else "")
 
 
+class LastRequest(msgspec.Struct, gc=False):
+    """The time of a polling client's latest request, or 0 once ``SeenClients`` has dropped it."""
+
+    at_ns: int = 0
+
+
 class Principal:
     """An authenticated identity, together with the token that the client presented."""
 
@@ -108,6 +114,7 @@ class Principal:
         "address",
         "identity",
         "is_limited",
+        "last_request",
         "needs",
         "protocol",
         "session",
@@ -131,7 +138,7 @@ class Principal:
         """
         self.usage: Usage | None = None
         """The counters that track this principal's resource usage, or None if no limits apply."""
-        self.needs = Needs()
+        self.needs, self.last_request = Needs(), LastRequest()
         self.session = ""
         """The session that is attached to the client's native connection, if any."""
         self._acts_for: ActFor | None = None

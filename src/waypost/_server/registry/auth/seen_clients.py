@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 from waypost._protocol.identities import ANYONE, DNS, IMPLIED, LOCAL
 from waypost._protocol.ip import is_loopback
 from waypost._server.registry.auth.needs import RESOLVE, Needs
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import LastRequest, Principal
 from waypost._server.registry.node import Node
 from waypost.model import ServiceName, namespace_of, qualified
 
@@ -32,6 +32,9 @@ _RECENT_MAX: Final = 4_096
 """The maximum number of polling clients, so that a network scan cannot exhaust memory."""
 _SHOWN_MAX: Final = 20
 """The maximum number of clients in a message, which keeps the message readable."""
+
+_Key = tuple[str, str, str, bytes]
+"""The address, protocol, insecure reason and token hash of a polling client."""
 
 
 class Connection(Protocol):
@@ -62,8 +65,8 @@ class SeenClients:
 
     def __init__(self, node: Node, present: Iterable[Connection], clock: Callable[[], int]) -> None:
         """``present`` is a live collection of the open connections."""
-        self._node, self._present, self._clock = node, present, clock
-        self._recent: dict[tuple[str, str, str, bytes], tuple[int, Principal | None]] = {}
+        self._node, self._present, self.clock = node, present, clock
+        self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
         self._dns = Needs()
         self.dns_lookups: dict[tuple[ServiceName, ...], str] = {}
@@ -80,19 +83,22 @@ class SeenClients:
         principal, recent = client.principal, self._recent
         token_hash = b"" if principal is None else principal.sha256
         key = client.address, client.protocol, client.insecure_reason, token_hash
-        if recent.pop(key, None) is None:
+        if (known := recent.pop(key, None)) is None:
             # The first use of a newer token at an address shows that the client has switched.
             for older in () if principal is None else principal.identity.credentials:
                 if older.sha256 == token_hash:
                     break
-                recent.pop((*key[:3], older.sha256), None)
+                self._drop((*key[:3], older.sha256))
             if len(recent) >= _RECENT_MAX:
-                del recent[next(iter(recent))]
-        recent[key] = self._clock(), principal
+                self._drop(next(iter(recent)))
+        last = known[0] if known else LastRequest()
+        last.at_ns, recent[key] = self.clock(), (last, principal)
+        if principal is not None:
+            principal.last_request = last
 
     def select(self, is_wanted: Callable[[Principal | None, str, str], object]) -> list[SeenClient]:
         """Return the clients whose principal, insecure reason and fingerprint pass a filter."""
-        since_ns = self._clock() - RECENT_S * 1_000_000_000
+        since_ns = self.clock() - RECENT_S * 1_000_000_000
         return [
             _seen(c.principal, c.address, c.protocol, c.insecure_reason, c.fingerprint)
             for c in self._present
@@ -101,8 +107,8 @@ class SeenClients:
             and not (c.transport and c.transport.is_closing())
         ] + [
             _seen(principal, address, protocol, reason, "")
-            for (address, protocol, reason, _), (at_ns, principal) in self._recent.items()
-            if at_ns > since_ns and is_wanted(principal, reason, "")
+            for (address, protocol, reason, _), (last, principal) in self._recent.items()
+            if last.at_ns > since_ns and is_wanted(principal, reason, "")
         ]
 
     def of_dns(self) -> Iterator[SeenClient]:
@@ -123,6 +129,10 @@ class SeenClients:
             f"{client.protocol} {client.insecure_reason}"
         ).rstrip()
 
+    def _drop(self, key: _Key) -> None:
+        if known := self._recent.pop(key, None):
+            known[0].at_ns = 0
+
     def _collect_dns(self) -> None:
         own = self._node.catalog.identities.by_name.get(DNS, IMPLIED[DNS]).grants.namespace
         for services, namespace in self.dns_lookups.items():
@@ -134,11 +144,12 @@ class SeenClients:
         self.dns_lookups.clear()
 
     def _expire(self) -> None:
-        now_ns = self._clock()
+        now_ns = self.clock()
         if now_ns - self._expired_ns < _EXPIRE_EVERY_NS:
             return
         self._expired_ns, since_ns = now_ns, now_ns - RECENT_S * 1_000_000_000
-        self._recent = {key: seen for key, seen in self._recent.items() if seen[0] > since_ns}
+        for key in [key for key, (last, _) in self._recent.items() if last.at_ns <= since_ns]:
+            self._drop(key)
         self._collect_dns()
         self._dns.expire(now_ns, since_ns)
         if self._http_needs:
