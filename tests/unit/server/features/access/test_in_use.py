@@ -124,7 +124,7 @@ async def test_old_fingerprint_blocks_the_finish_and_alerts_after_it(server: Ser
 
 
 async def test_new_audience_needs_a_new_login(server: Server) -> None:
-    async with connected(server, await subject(server, "web@ci")):
+    async with connected(server, await subject(server, "ci@ci")):
         rule = replace(server.node.catalog.identities.rules["ci"].as_added, audience="other")
         with pytest.raises(Rejected, match="new login"):
             await administer(server, "trust", rule=rule, replaces=True)
