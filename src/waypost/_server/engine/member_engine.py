@@ -255,6 +255,8 @@ class MemberEngine:
 
     def has_room(self, size: int) -> bool:
         """Return True if the log can take ``size`` more bytes without allocating disk space."""
+        if self._file_loss:
+            return False  # A write to a deleted file would succeed, but not survive a restart.
         return self._storage is None or self._storage.wal.has_room(size + RESERVE_MARGIN_BYTES)
 
     def problems(self) -> Iterator[NodeProblem]:
