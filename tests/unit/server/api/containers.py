@@ -24,6 +24,7 @@ BOUNDED = {
     "History.latest",
     "InstanceIndex._hints",
     "NativeServer._sent",
+    "Problems._recent",
     "RepeatedRequests._by_headers",
     "RepeatedRequests._by_request",
     "SoloCore._log",
