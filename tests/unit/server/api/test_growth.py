@@ -65,8 +65,8 @@ async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
 
 async def costs(
     count: int, operations: Callable[[ApiClients], Operations], rounds: int
-) -> dict[str, tuple[int, int]]:
-    """Return each request's lowest cost, because some rounds build indexes."""
+) -> dict[str, list[tuple[int, int]]]:
+    """Return each request's cost in each round."""
     async with running_server(dns_port=0) as server:
         await server.registry.write(list(contents(count)))
         addresses = server.native_address, server.http_address, server.addresses["dns"]
@@ -77,7 +77,7 @@ async def costs(
             for name, operation in operations(clients):
                 found.setdefault(name, []).append(await calls_of(operation))
             clients.__exit__()
-        return {name: min(each) for name, each in found.items()}
+        return found
 
 
 async def test_small_request_costs_the_same_in_a_large_registry(
@@ -87,9 +87,9 @@ async def test_small_request_costs_the_same_in_a_large_registry(
 
     few, many = [await costs(count, ApiClients.short, 4) for count in (FEW, MANY)]
 
-    assert {
-        name: (few[name], many[name]) for name in few if many[name][0] > few[name][0] + 600
-    } == {}
+    # The first round builds indexes, and each round adds to the history that some requests read.
+    extra = {name: min(many[name][n][0] - few[name][n][0] for n in (1, 2, 3)) for name in few}
+    assert {name: calls for name, calls in extra.items() if calls > 600} == {}
 
 
 async def test_long_response_is_built_over_many_iterations(
@@ -99,7 +99,7 @@ async def test_long_response_is_built_over_many_iterations(
 
     found = await costs(2_500, ApiClients.long, 1)
 
-    assert {name: calls for name, calls in found.items() if calls[1] > calls[0] / 4 + 2_000} == {}
+    assert {name: calls for name, [calls] in found.items() if calls[1] > calls[0] / 4 + 2_000} == {}
 
 
 async def test_every_route_is_measured(server: LocalServer) -> None:
