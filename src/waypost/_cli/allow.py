@@ -203,7 +203,7 @@ def allow(
     is_new = not (token_file or certificate_name)
     return run(
         _allow(server, request, token, _Delivery(file, token_only), is_new=is_new),
-        f"create the identity {name}",
+        f"{'change' if replace else 'create'} the identity {name}",
         server,
     )
 

@@ -212,12 +212,14 @@ def rotate(
                     f"{'get the secret' if stays else 'be excluded'}."
                 )
             click.confirm("Rotate the cluster secret?", abort=True, err=True)
-        state = await request_access(server, request)
         if finish:
             warn(
-                "HTTPS and xDS clients that trust only the old CA can no longer connect, and the "
+                "Finishing cuts off the HTTPS and xDS clients that trust only the old CA, and the "
                 "nodes cannot detect them. Give them the certificate from 'waypost ca'."
             )
+            if not anyway and sys.stdin.isatty():
+                click.confirm("Finish the rotation?", abort=True, err=True)
+        state = await request_access(server, request)
         if not output.is_for_people():
             output.print_json({"fingerprint": state.fingerprint, "sent_to": state.sent_to})
         elif finish:
@@ -225,10 +227,11 @@ def rotate(
         else:
             echo(
                 "The new secret is stored in keys/cluster-secret on "
-                f"{', '.join(['this node', *state.sent_to])}. Back it up.",
+                f"{', '.join(['this node', *state.sent_to])}. Back it up, and copy it over each "
+                "node's --secret-file.",
                 f"Update all connection strings to end in #{state.fingerprint}, distribute the "
-                "new certificate from 'waypost ca', and then run 'waypost cluster rotate "
-                "--finish'.",
+                "new certificate from 'waypost ca', restart the clients, and then run 'waypost "
+                "cluster rotate --finish'.",
             )
 
     return run(send_request(), "rotate the secret", server)

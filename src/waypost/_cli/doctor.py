@@ -33,6 +33,7 @@ from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.admin_wire import ClusterRequest, ClusterState
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.credentials import WARN_OF_END_MS
+from waypost._protocol.durations import format_time_left
 from waypost._protocol.problems import CLOCK_POOR_S
 from waypost._protocol.wire import NodeStatus
 from waypost._server.transport.operator_socket import (
@@ -527,7 +528,7 @@ async def _check_security(
     found = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
     left_ms = connection.welcome.token_left_ms
     if 0 < left_ms < WARN_OF_END_MS:
-        text = f"The token expires in {left_ms / 3_600_000:.0f} h."
+        text = f"The token expires in {format_time_left(left_ms)}."
         found.append(Finding("token", "poor", text, "Issue a new token with 'waypost rotate'."))
     elif registry is not None and registry.token:
         found.append(Finding("token", "good", "The token is valid."))

@@ -15,6 +15,7 @@ import msgspec
 
 from waypost._cli.terminal import visible, visible_json
 from waypost._protocol.diagnostics import ServiceState
+from waypost._protocol.durations import format_time_left
 from waypost._protocol.health_checks import CheckState, CheckStatus
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import SILENCE_TEXTS, InstanceView, instance_view
@@ -232,8 +233,7 @@ def expiry_text(left_ms: int) -> str:
     """Describe the time until a token expires. 0 means that there is no token, and -1 never."""
     if left_ms <= 0:
         return "never" if left_ms else "no token"
-    minutes = left_ms / 60_000
-    return f"in {minutes:.0f} min" if minutes < 59.5 else f"in {minutes / 60:.0f} h"
+    return f"in {format_time_left(left_ms)}"
 
 
 def count_text(count: int, noun: str, plural: str = "") -> str:

@@ -105,7 +105,8 @@ async def resolve(
         # The client also falls back to its cache if the registry rejects the token.
         if isinstance(error := core.channel.unavailable(), Unauthenticated):
             raise error
-        warn(f"The registry is unreachable. Showing a cached result from {result.age:.0f} s ago.")
+        why = "has no confirmed result" if core.channel.connection else "is unreachable"
+        warn(f"The registry {why}. Showing a cached result from {result.age:.0f} s ago.")
     records = result.records
     if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):
         warn(

@@ -74,6 +74,12 @@ def parse_go_duration(text: str) -> int:
     return -ns if text.startswith("-") else ns
 
 
+def format_time_left(ms: int) -> str:
+    """Format the remaining lifetime of a token in whole minutes or hours."""
+    minutes = ms / 60_000
+    return f"{minutes:.0f} min" if minutes < 59.5 else f"{minutes / 60:.0f} h"
+
+
 def format_duration(ns: int) -> str:
     """Format nanoseconds as Go's ``Duration.String`` does."""
     if ns == 0:

@@ -94,6 +94,7 @@ def test_expiry_survives_a_rotation_and_ends_with_a_warning(cli: Cli, admin: str
     cli.run("allow", "ci", "--expires", "10m", server=admin)
     cli.run("rotate", "ci", server=admin)
     assert "in 10 min" in cli.show("allow", "--list", server=admin).out
+    assert " min. Run 'waypost rotate ci'" in cli.run("status", server=admin).out
 
     (file := cli.directory / "token").write_text(TOKEN)
     command = "allow", "ci", "--replace", "--token-file", str(file)

@@ -5,8 +5,9 @@ import json
 
 import pytest
 
+import waypost
 from tests.support.nodes import running_server
-from tests.support.processes import Cli
+from tests.support.processes import Cli, NodeProcess
 from waypost._client.blocking import BlockingRegistry
 from waypost._protocol.commands import Apply
 from waypost._protocol.declarations import DeclaredService
@@ -241,7 +242,21 @@ def test_cached_result_is_shown_with_a_warning(cli: Cli) -> None:
     assert again.code == 0
     assert again.json["source"] == "disk"
     assert again.json["instances"] == first.json["instances"]
-    assert "Showing a cached result" in again.err
+    assert "is unreachable. Showing a cached result" in again.err
+
+
+def test_restored_registry_is_not_called_unreachable(cli: Cli) -> None:
+    backup, data = str(cli.directory / "backup"), f"--data-dir={cli.directory / 'data'}"
+    with cli.serve() as node:
+        server = node.address
+        with waypost.connect(server, cache_dir=None) as provider:
+            provider.register("cached", host="127.0.0.1", port=8000)
+            cli.run("snapshot", "save", backup, server=server)
+            cli.run("resolve", "cached", server=server)
+    cli.run("snapshot", "restore", backup, data)
+
+    with NodeProcess(data, address=server):
+        assert "no confirmed result" in cli.run("resolve", "cached", server=server).err
 
 
 def test_cached_result_is_refused_if_freshness_is_required(cli: Cli) -> None:

@@ -310,6 +310,17 @@ def test_restore_warns_if_it_generates_a_new_secret(cli: Cli, tmp_path: Path) ->
     assert not cli.run(*restore, str(tmp_path / "same"), *secret).err
 
 
+def test_finishing_a_rotation_asks_first(cli: Cli, tmp_path: Path) -> None:
+    (secret := tmp_path / "secret").write_text(cli.run("cluster", "secret").out)
+    data = f"--data-dir={tmp_path / 'data'}"
+    with cli.serve(f"--secret-file={secret}", data):
+        cli.run("cluster", "rotate", data)
+        with start_on_terminal(cli, "cluster", "rotate", "--finish", data) as terminal:
+            terminal.type("n\n")
+            assert "old CA" in terminal.wait().err
+        assert "previous fingerprint" in cli.run("status", data).out
+
+
 def test_restore_warns_about_a_secret_from_before_rotation(cli: Cli, tmp_path: Path) -> None:
     (old := tmp_path / "secret").write_text(cli.run("cluster", "secret").out)
     data, backup = ("--data-dir", str(tmp_path / "data")), str(tmp_path / "backup")

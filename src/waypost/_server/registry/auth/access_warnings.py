@@ -9,6 +9,7 @@ import logging
 from collections.abc import Iterator
 
 from waypost._protocol.credentials import WARN_OF_END_MS
+from waypost._protocol.durations import format_time_left
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.registry.auth.principals import Principal
@@ -59,7 +60,8 @@ class AccessWarnings:
                 insecure.append((_exposure(name, address), f"token of {name}"))
         if node.keys.previous is not None:
             text = (
-                "The previous fingerprint is still accepted. Run 'waypost cluster rotate --finish'."
+                "The previous fingerprint is still accepted. Give all clients the new fingerprint "
+                "or CA certificate, and then run 'waypost cluster rotate --finish'."
             )
             insecure.append((text, "previous fingerprint"))
         ending = [(text, "fingerprint") for text in first_lines(self._old_fingerprints())]
@@ -76,7 +78,7 @@ class AccessWarnings:
             for client in self._clients.select(lambda _, __, used: keys.was_used(used)):
                 yield (
                     f"The client {self._clients.describe(client)} with an old fingerprint. Give it "
-                    f"a connection string that ends in #{keys.fingerprint}."
+                    f"a connection string that ends in #{keys.fingerprint}, and restart it."
                 )
 
     def _ending_tokens(self) -> Iterator[str]:
@@ -85,7 +87,7 @@ class AccessWarnings:
         for name, ms in tokens_left_ms(node).items():
             if ms < WARN_OF_END_MS:
                 yield (
-                    f"The token of {name!r} expires in {ms / 3_600_000:.0f} h. Run 'waypost "
+                    f"The token of {name!r} expires in {format_time_left(ms)}. Run 'waypost "
                     f"rotate {name}' if it is still needed."
                 )
         replaced = {
@@ -99,7 +101,7 @@ class AccessWarnings:
             for client in self._clients.select(lambda who, _, __: who and who.sha256 in replaced):
                 yield (
                     f"The client {self._clients.describe(client)} with a token that expires in "
-                    f"{replaced[client.token_hash] / 3_600_000:.0f} h. Give it the new token of "
+                    f"{format_time_left(replaced[client.token_hash])}. Give it the new token of "
                     f"{client.identity!r}."
                 )
 
