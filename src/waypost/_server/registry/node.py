@@ -36,7 +36,7 @@ from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.pending import AwaitedWrites
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
-from waypost._server.runtime.problems import Problems
+from waypost._server.runtime.problems import Problems, report_to_loop
 from waypost._server.runtime.ticker import Ticker
 from waypost.errors import ReadOnly, Unavailable, WaypostError
 from waypost.model import Attachment, Revision
@@ -73,7 +73,7 @@ class Node:
         self.clock = clock
         self.wall_ms = wall_ms
         self.catalog = catalog
-        self.replica = Replica(catalog)
+        self.replica = Replica(catalog, report_to_loop)
         self.problems = Problems(clock())
         self.observers = Observers(catalog, self.problems, clock())
         self.startup = Startup(clock())

@@ -21,6 +21,7 @@ from typing import Final
 
 from waypost._protocol.commands import Command, Origin, Outcome
 from waypost._server.registry.writes.replica import Owner, Proposal
+from waypost._server.runtime.problems import report_to_loop
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     FORWARD,
@@ -295,11 +296,11 @@ class Forwarding:
     def _respond(self, proposal: Proposal, message: Forwarded) -> None:
         self._uncount(proposal)
         revisions = message.revisions or [message.index] * len(message.outcomes)
-        proposal.completed(revisions, message.outcomes)
+        proposal.completed(revisions, message.outcomes, report_to_loop)
 
     def _fail(self, proposal: Proposal, error: WaypostError) -> None:
         self._uncount(proposal)
-        proposal.failed(error)
+        proposal.failed(error, report_to_loop)
 
     def _uncount(self, proposal: Proposal) -> None:
         commands, size = proposal.size

@@ -10,7 +10,7 @@ exactly once, in index order. A transaction is always the last write in its entr
 """
 
 from bisect import bisect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate, islice
 from operator import itemgetter
 from typing import Final, Protocol
@@ -28,7 +28,6 @@ from waypost._protocol.commands import (
 )
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied, Catalog
-from waypost._server.runtime.problems import report_to_loop
 from waypost.errors import WaypostError
 from waypost.model import Revision
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
@@ -62,6 +61,14 @@ Item = tuple[bytes, list[Command], Owner, int, Origin | None, str]
 
 A plain tuple is the cheapest type to create and unpack on this hot path.
 """
+
+
+OnBug = Callable[[Exception], None]
+"""Receives an exception that a submitter's callback has raised."""
+
+
+def _reraise(bug: Exception) -> None:
+    raise bug
 
 
 class Proposal:
@@ -111,29 +118,31 @@ class Proposal:
         """The number of commands and their total size in bytes."""
         return sum(map(len, self.commands)), sum(map(len, self.parts))
 
-    def completed(self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]]) -> None:
+    def completed(
+        self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]], on_bug: OnBug
+    ) -> None:
         """Report the outcomes of each write to the write's submitter."""
         for item, revision, came in zip(self.items, revisions, outcomes, strict=True):
             _, _, owner, request_id, _, _ = item
             try:
                 owner.completed(request_id, revision, came)
             except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
-                report_to_loop(bug)
+                on_bug(bug)
 
-    def failed(self, error: WaypostError) -> None:
+    def failed(self, error: WaypostError, on_bug: OnBug) -> None:
         """Report an error to the submitter of each write."""
         for _, _, owner, request_id, _, _ in self.items:
             try:
                 owner.failed(request_id, error)
             except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
-                report_to_loop(bug)
+                on_bug(bug)
 
 
 class Replica:
     """A node's copy of the catalog, together with the writes that are waiting to be applied."""
 
-    def __init__(self, catalog: Catalog) -> None:
-        self.catalog = catalog
+    def __init__(self, catalog: Catalog, on_bug: OnBug = _reraise) -> None:
+        self.catalog, self._on_bug = catalog, on_bug
         self.waiting_commands = 0
         """The number of pending commands. Admission control uses this count to detect overload."""
         self.waiting_bytes = 0
@@ -198,7 +207,7 @@ class Replica:
         revisions = [index] * len(proposal.items)
         for number, revision in applied.repeated.items():
             revisions[number] = revision
-        proposal.completed(revisions, applied.outcomes)
+        proposal.completed(revisions, applied.outcomes, self._on_bug)
         return applied
 
     def take_back(self, batch_id: int) -> Proposal:
@@ -228,7 +237,7 @@ class Replica:
 
     def _fail(self, proposal: Proposal, error: WaypostError) -> None:
         self._uncount(proposal)
-        proposal.failed(error)
+        proposal.failed(error, self._on_bug)
 
     def _uncount(self, proposal: Proposal) -> None:
         commands, size = proposal.size
