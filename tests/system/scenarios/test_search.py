@@ -27,7 +27,8 @@ def test_generated_deploys_keep_the_properties(seed: int) -> None:
     assert not result.unexplained, result.report()
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+# In seed 1239, a client moves to another node just before it would lose a grant.
+@pytest.mark.parametrize("seed", [1, 2, 1239])
 def test_generated_changes_of_access_cut_off_no_client(seed: int) -> None:
     result = search.run(seed, kind="access")
 

@@ -27,6 +27,7 @@ BOUNDED = {
     "Problems._recent",
     "RepeatedRequests._by_headers",
     "RepeatedRequests._by_request",
+    "SeenClients.departed",
     "SoloCore._log",
 }
 """Tables whose size limit is reached within minutes at one round per second, and their contents."""

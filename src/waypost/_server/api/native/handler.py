@@ -509,7 +509,7 @@ class RequestHandler:
                 f"{CLIENT_CHARS_MAX}. Use a shorter random id."
             )
         self.agent = hello.agent[:128]
-        self.client = hello.client
+        self.client = self._connection.client_info.client_id = hello.client
         self._connection.addresses = self._node.client_addresses
         welcome = wire.Welcome(
             min(hello.version, wire.PROTOCOL_VERSION),

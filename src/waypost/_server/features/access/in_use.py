@@ -72,6 +72,9 @@ class Findings(msgspec.Struct, frozen=True):
     lines: list[str]
     wait_s: float
     """The time until the clients from before the node's restart have reconnected."""
+    departed: dict[str, str] = {}
+    """A line for each client that has left, by id. It counts if the client is still connected."""
+    connected: list[str] = []
 
 
 class InUseCheck:
@@ -106,10 +109,15 @@ class InUseCheck:
             await asyncio.sleep(wait_s)
             findings = await self._on_all_nodes(loss)
         lines = [line for each in findings for line in each.lines]
+        connected = {client for each in findings for client in each.connected}
+        moved = [
+            each.departed[key] for each in findings for key in each.departed.keys() & connected
+        ]
         owned = list[str]()
         async for name in cooperatively(loss.grants):
             owned += self._owned_by(name, loss)
-        return lines + first_lines(owned)
+        # Most clients that have moved are also listed by their new node.
+        return (lines or first_lines(moved)) + first_lines(owned)
 
     async def _on_all_nodes(self, loss: Loss) -> list[Findings]:
         node, body = self._node, encode(loss)
@@ -146,7 +154,13 @@ class InUseCheck:
             if effect := self._effect_on(client, loss, is_lost):
                 lines.append(f"{self._clients.describe(client)} and {effect}")
         lines += await self._disconnected(loss, self._node.name, sessions)
-        return Findings(first_lines(lines), self._wait_s(self._restarted_ns))
+        departed = {
+            key: f"{client.identity} at {client.address} {effect}"
+            async for key, client in cooperatively(list(self._clients.departed.items()))
+            if (effect := self._effect_on(client, loss, is_lost))
+        }
+        connected = self._clients.connected_ids(loss.grants)
+        return Findings(first_lines(lines), self._wait_s(self._restarted_ns), departed, connected)
 
     def _effect_on(
         self, client: SeenClient, loss: Loss, is_lost: Callable[[str, Need], bool]

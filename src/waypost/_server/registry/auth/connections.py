@@ -45,6 +45,7 @@ class ClientInfo(Holder):
     __slots__ = (
         "_all",
         "address",
+        "client_id",
         "fingerprint",
         "insecure_reason",
         "is_counted",
@@ -65,6 +66,8 @@ class ClientInfo(Holder):
         self._all = connection_tracker
         self.address = address
         self.fingerprint = ""
+        self.client_id = ""
+        """The id that a native client uses on all of its connections."""
         self.is_exposed = is_exposed
         """True if the connection comes from another machine and does not use TLS."""
         self.is_relayed = False
@@ -245,6 +248,8 @@ class ClientInfo(Holder):
 
     def leave(self) -> None:
         """Stop tracking this connection. Call this method after the connection has closed."""
+        if self.client_id:
+            self._all.clients.note_departure(self)
         super().leave()
         self._all.present.discard(self)
 

@@ -5,7 +5,7 @@ not count. An HTTP or DNS client never reports that it has stopped, so it counts
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
@@ -30,6 +30,8 @@ _EXPIRE_EVERY_NS: Final = 5_000_000_000
 """How often old entries are removed. Each removal scans all connections."""
 _RECENT_MAX: Final = 4_096
 """The maximum number of polling clients, so that a network scan cannot exhaust memory."""
+_DEPARTED_MAX: Final = 1_024
+"""The maximum number of closed connections whose lookups are kept. It limits memory."""
 _SHOWN_MAX: Final = 20
 """The maximum number of clients in a message, which keeps the message readable."""
 
@@ -44,6 +46,7 @@ class Connection(Protocol):
     protocol: str
     insecure_reason: str
     fingerprint: str
+    client_id: str
     principal: Principal | None
     transport: asyncio.BaseTransport | None
 
@@ -67,6 +70,8 @@ class SeenClients:
         """``present`` is a live collection of the open connections."""
         self._node, self._present, self.clock = node, present, clock
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
+        self.departed: dict[str, SeenClient] = {}
+        """The native clients that have left most recently, by id. They may use another node now."""
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
         self._dns = Needs()
         self.dns_lookups: dict[tuple[ServiceName, ...], str] = {}
@@ -95,6 +100,29 @@ class SeenClients:
         last.at_ns, recent[key] = self.clock(), (last, principal)
         if principal is not None:
             principal.last_request = last
+
+    def note_departure(self, client: Connection) -> None:
+        """Keep a native client's lookups, because its next connection starts without a record."""
+        if (principal := client.principal) is None:
+            return
+        names = [name for name in principal.needs.resolved if self._node.catalog.service(name)]
+        if not names:
+            return
+        if len(self.departed) >= _DEPARTED_MAX:
+            del self.departed[next(iter(self.departed))]
+        needs = Needs()
+        needs.resolved = dict.fromkeys(names)
+        self.departed[client.client_id] = SeenClient(
+            principal.identity.name, b"", client.address, client.protocol, needs=needs
+        )
+
+    def connected_ids(self, identities: Container[str]) -> list[str]:
+        """Return the ids of the connected native clients that have one of the identities."""
+        return [
+            c.client_id
+            for c in self._present
+            if c.client_id and c.principal and c.principal.identity.name in identities
+        ]
 
     def select(self, is_wanted: Callable[[Principal | None, str, str], object]) -> list[SeenClient]:
         """Return the clients whose principal, insecure reason and fingerprint pass a filter."""
