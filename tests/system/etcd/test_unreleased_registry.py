@@ -1,12 +1,9 @@
 """A registry that an unreleased build stored in etcd is rejected."""
 
 import asyncio
-import base64
 import contextlib
-import json
 from pathlib import Path
 
-from tests.support.paths import SAMPLES
 from tests.support.processes import FREE_PORTS, Cli
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
@@ -20,10 +17,8 @@ async def test_unreleased_registry_is_left_unchanged(
     everything = [rpc.get(prefix + b"/", prefix + b"0")]
     options = ["--etcd", settings.endpoints[0], "--etcd-prefix", settings.prefix]
     with contextlib.closing(EtcdClient(settings)) as client:
-        for puts in json.loads((SAMPLES / "unreleased/etcd.json").read_text()):
-            await client.txn(
-                [], [rpc.put(prefix + key.encode(), base64.b64decode(value)) for key, value in puts]
-            )
+        current = b'{"format":1,"cluster":"e104e3087dd8123a","epoch":""}'
+        await client.txn([], [rpc.put(prefix + b"/current", current)])
         before = (await client.snapshot_of(everything)).ranges[0].kvs
 
         serve = "serve", "--name", "a", "--accept-data-loss", *FREE_PORTS

@@ -10,6 +10,8 @@ from tests.support.nodes import running_server
 from tests.support.paths import ROOT, SAMPLES
 from tests.support.processes import FREE_PORTS, Cli
 from waypost._cli.doctor import check_data
+from waypost._consensus.storage import heads
+from waypost._server.catalog import snapshot_format
 from waypost._server.cluster.directory_identity import FORMAT
 from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.cluster.startup import NodeConfig
@@ -24,9 +26,17 @@ def directory(tmp_path: Path) -> Path:
     return shutil.copytree(SAMPLES / "alone", tmp_path / "data")
 
 
-@pytest.fixture(params=["prototype", "log_only"])
-def unreleased(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
-    return shutil.copytree(SAMPLES / "unreleased" / request.param, tmp_path / "data")
+@pytest.fixture
+def unreleased(directory: Path) -> Path:
+    set_format(directory, FORMAT - 1)
+    return directory
+
+
+@pytest.fixture
+def outdated(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A directory whose log has an earlier format than the one that this process reads."""
+    monkeypatch.setattr(heads, "VERSION", heads.VERSION + 1)
+    return directory
 
 
 async def open_and_write(directory: Path) -> tuple[int, list[str]]:
@@ -105,28 +115,18 @@ async def test_embedded_node_leaves_unreleased_directory_unchanged(unreleased: P
     assert files_in(unreleased) == before
 
 
-async def test_unreleased_data_is_rejected_despite_a_current_identity(unreleased: Path) -> None:
-    set_format(unreleased, FORMAT)
-    before = files_in(unreleased)
-
-    with pytest.raises(CorruptData, match=UNRELEASED):
-        await open_and_write(unreleased)
-
-    assert before.items() <= files_in(unreleased).items()
-
-
 @pytest.mark.parametrize("command", ["snapshot inspect", "cluster recover"])
-def test_commands_leave_unreleased_directory_unchanged(unreleased: Path, command: str) -> None:
-    before = files_in(unreleased)
+def test_commands_leave_unreleased_directory_unchanged(outdated: Path, command: str) -> None:
+    before = files_in(outdated)
 
-    result = Cli(unreleased.parent).run(*command.split(), str(unreleased))
+    result = Cli(outdated.parent).run(*command.split(), str(outdated))
 
     assert (result.code, UNRELEASED in result.err) == (65, True), result
-    assert files_in(unreleased) == before
+    assert files_in(outdated) == before
 
 
-def test_doctor_adds_no_remedy_for_unreleased_directory(unreleased: Path) -> None:
-    finding = check_data(unreleased)
+def test_doctor_adds_no_remedy_for_unreleased_directory(outdated: Path) -> None:
+    finding = check_data(outdated)
 
     assert (finding.state, UNRELEASED in finding.what, finding.remedy) == ("bad", True, "")
 
@@ -141,9 +141,9 @@ def test_serve_leaves_unreleased_directory_unchanged(unreleased: Path) -> None:
     assert files_in(unreleased) == before
 
 
-def test_unreleased_backup_is_not_restored(tmp_path: Path) -> None:
-    backup = shutil.copy(SAMPLES / "unreleased/backup.snap", tmp_path)
-    before = files_in(tmp_path)
+def test_unreleased_backup_is_not_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_format, "FORMAT", snapshot_format.FORMAT + 1)
+    backup, before = str(max(SAMPLES.glob("alone/*.snap"))), files_in(tmp_path)
 
     result = Cli(tmp_path).run("snapshot", "restore", backup, "--data-dir", str(tmp_path / "new"))
 

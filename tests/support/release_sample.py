@@ -1,0 +1,91 @@
+"""Save a secured data directory and a backup of this version, which later versions must read.
+
+Run ``python -m tests.support.release_sample`` before a release. The result is an archive, because
+the log consists mostly of preallocated zeros.
+"""
+
+import asyncio
+import shutil
+import tempfile
+from pathlib import Path
+
+import waypost
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.paths import SAMPLES
+from tests.support.secured import bearer, connection_string_for, subject
+from waypost._client.admin import read_backup
+from waypost._protocol import commands as c
+from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.identities import OPERATOR, Grants, sha256_of
+from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._server.engine.member_engine import MemberEngine
+from waypost.model import Instance
+
+PARTS = ("snapshot", "log")
+"""The sample has the same state under each name. Only the first is in the directory's snapshot."""
+_DAY_MS = 86_400_000
+
+
+def token_of(part: str) -> str:
+    return f"sample-token-of-{part}"
+
+
+def _commands(part: str) -> list[c.Command]:
+    def instance(name: str, port: int, service: str = part) -> Instance:
+        host = f"127.1.0.{1 + PARTS.index(part)}"
+        return Instance(service, name, host=host, port=port, version="1", node=part)
+
+    check = Check("alive", ttl_ms=_DAY_MS)
+    declared = DeclaredService(min_instances=2, rollout=RolloutPlan())
+    rollout = Rollout("2", limit=5, state="paused")
+    return [
+        c.PutIdentity(part, Grants(register=(part,), resolve=(part,)), sha256_of(token_of(part))),
+        c.LogOut(part, 2**50, 1),
+        c.PutInvite(sha256_of(part), part, _DAY_MS),
+        c.PutNode(NodeEntry(part, "127.1.0.9")),
+        c.PutCheck("", "", part, Check("disk", ttl_ms=_DAY_MS), "passing"),
+        c.Attach(part, "local", _DAY_MS, 0),
+        c.Register(instance("leased", 1), session=part),
+        c.RegisterChecked(c.Register(instance("checked", 2)), (check,)),
+        c.Register(instance("drained", 3)),
+        c.Override(part, "drained", c.OperatorValues(weight=3, enabled=False, why="repair")),
+        c.Register(instance("gone", 4, f"{part}-crashed")),
+        c.Override(f"{part}-crashed", "gone", c.OperatorValues(weight=2)),
+        c.Deregister(f"{part}-crashed", "gone", crash="exit code 1"),
+        c.Apply(part, {part: declared}, {part: DeclaredNamespace(lanes=True)}),
+        c.SetRouting(part, RoutingRule({"1": 90, "2": 10})),
+        c.SetRouting(f"{part}-canary", RoutingRule(rollout=rollout, rejected=("0",)), cas=0),
+        c.OpenLockSession(part, part, part, 0, "release", 0),
+        c.PutKey(f"/{part}", b"value", acquire=part),
+        c.PutKey(f"/{part}-deleted", b""),
+        c.DropKey(f"/{part}-deleted"),
+        c.FireEvent(part, f"/{part}", b"payload"),
+    ]
+
+
+async def _fill(server: LocalServer, part: str) -> None:
+    for command in _commands(part):
+        done = await server.registry.write_as_node([c.ActFor(OPERATOR, 0), command])
+        assert not isinstance(done.outcomes[-1], c.Refused), (command, done)
+    await subject(server, f"job@{part}")
+    body = {"host": "127.1.0.8", "port": 80, "version": "1", "meta": {"team": "a"}, "ttl": 0}
+    path = f"/api/v1/services/{part}/instances/owned"
+    (await server.client.put(path, json=body, headers=bearer(token_of(part)))).raise_for_status()
+
+
+async def write_sample(folder: Path) -> None:
+    async with running_server(secured_config(folder / "data")) as server:
+        await _fill(server, "snapshot")
+        assert isinstance(engine := server.node.engine, MemberEngine)
+        await engine.snapshot()
+        await _fill(server, "log")
+        chunks = [each async for each in read_backup(connection_string_for(server), "linearizable")]
+    (folder / "backup.snap").write_bytes(b"".join(chunks))
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        asyncio.run(write_sample(Path(temporary)))
+        print(shutil.make_archive(str(SAMPLES / waypost.__version__), "zip", temporary))
