@@ -111,7 +111,8 @@ def _times(ratio: float) -> str:
     return f"{ratio:.2f} {_TIMES}" if ratio < 10 else f"{ratio:.0f} {_TIMES}"
 
 
-def table(run: Run) -> str:
+def table(run: Run, *, with_baseline: bool = True) -> str:
+    """Return the table. Its last two columns have the baseline commit and the targets."""
     lines = [
         ["Secured", "Nodes", OURS, *run.others[:-1], f"Waypost at {run.commit}", "Target"],
         ["---", "---", *["---:"] * (1 + len(run.others)), "---"],
@@ -129,7 +130,8 @@ def table(run: Run) -> str:
             result = f"{ratio}, met" if row.meets(side) else f"**{ratio}, missed**"
             verdicts.append(f"{sign} {limit:g} {_TIMES} {side}: {result}")
         lines.append([*cells, "; ".join(verdicts)])
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+    end = None if with_baseline else -2
+    return "\n".join(f"| {' | '.join(cells[:end])} |" for cells in lines)
 
 
 _COLORS = ("#0072b2", "#999999", "#555555", "#e69f00", "#cc79a7")
@@ -192,7 +194,8 @@ def write(run: Run, seconds: int, root: Path = ROOT) -> None:
     )
     image = "![A bar chart of the HTTPS rows of the table](deployed.svg)"
     (root / "benchmarks/deployed.svg").write_text(chart(run))
-    _replace(root / "benchmarks/RESULTS.md", f"{table(run)}\n\n{image}\n\n{conditions}")
+    peers = table(run, with_baseline=False)
+    _replace(root / "benchmarks/RESULTS.md", f"{peers}\n\n{image}\n\n{conditions}")
     _replace(root / "README.md", textwrap.fill(summary(run), 116))
 
 
