@@ -131,8 +131,10 @@ def overused_words(texts: list[str]) -> Iterator[str]:
 
 
 def missing_paths() -> Iterator[str]:
-    """Yield the files and directories that ARCHITECTURE.md names but that do not exist."""
+    """Yield the files and directories that the map or the recipes name but that do not exist."""
+    _, recipes = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("## Adding a feature")
     text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+    text += recipes.partition("## Before you submit")[0]
     for path in re.findall(r"`([a-z_][a-z_/-]*(?:/|\.(?:pyi?|md|txt|c|h)))`", text):
         if not any((base / path).exists() for base in (ROOT, PACKAGE, PACKAGE / "_server")):
             yield path
@@ -140,7 +142,9 @@ def missing_paths() -> Iterator[str]:
 
 def main() -> int:
     """Print every problem, and return 1 if there are any."""
-    problems = [f"ARCHITECTURE.md: {path} does not exist." for path in missing_paths()]
+    problems = [
+        f"ARCHITECTURE.md or CONTRIBUTING.md: {path} does not exist." for path in missing_paths()
+    ]
     prose: list[str] = []
     for path in sorted(PACKAGE.rglob("*.py")):
         module = ast.parse(path.read_bytes())

@@ -2,6 +2,6 @@ apiVersion: v2
 name: waypost
 description: A service registry with client-side load balancing.
 type: application
-version: 1.0.0-rc.1
-appVersion: 1.0.0rc1
+version: 1.0.0
+appVersion: 1.0.0
 kubeVersion: ">=1.26.0-0" # For the internalTrafficPolicy of the agents.

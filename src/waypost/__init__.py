@@ -26,7 +26,7 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-__version__ = "1.0.0rc1"
+__version__ = "1.0.0"
 
 _HOMES = {
     "BlockingCall": "waypost._client.blocking",

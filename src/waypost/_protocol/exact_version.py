@@ -11,7 +11,7 @@ from waypost import __version__
 
 @functools.cache
 def exact_version() -> str:
-    """Return the release number and the Git commit, such as ``1.0.0rc1+g1a2b3c4d``.
+    """Return the release number and the Git commit, such as ``1.0.0+g1a2b3c4d``.
 
     The suffix ``.dirty`` marks uncommitted changes. If the commit is unknown, because the package
     was built from files outside a Git checkout, the result is the release number alone.

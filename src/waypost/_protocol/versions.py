@@ -24,6 +24,6 @@ class Build(msgspec.Struct, frozen=True, gc=False):
     """The software that a node runs."""
 
     version: str
-    """The release number and commit, such as ``1.0.0rc1+g1a2b3c4d``."""
+    """The release number and commit, such as ``1.0.0+g1a2b3c4d``."""
     max_cluster_version: int
     """The highest cluster version that the node supports."""

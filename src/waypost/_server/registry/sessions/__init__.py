@@ -1,1 +1,9 @@
-"""Session leases and liveness."""
+"""Session leases and liveness.
+
+A session belongs to one node at a time, which decides whether its client is alive (``leases``). If
+that node fails, the leader reports its remaining sessions as silent (``lost_nodes``).
+
+Detectors only report silence. The table in ``catalog/eviction.py`` decides when a silent instance
+is evicted, and the leader applies it (``sweeper``). ``port_evidence`` decides when a refused
+connection proves that a provider is dead.
+"""
