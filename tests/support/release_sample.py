@@ -78,7 +78,8 @@ async def _fill(server: LocalServer, part: str) -> None:
 async def write_sample(folder: Path) -> None:
     async with running_server(secured_config(folder / "data")) as server:
         await _fill(server, "snapshot")
-        assert isinstance(engine := server.node.engine, MemberEngine)
+        engine = server.node.engine
+        assert isinstance(engine, MemberEngine)
         await engine.snapshot()
         await _fill(server, "log")
         chunks = [each async for each in read_backup(connection_string_for(server), "linearizable")]
