@@ -41,16 +41,13 @@ _L = TypeVar("_L", bound="Listener")
 log = logging.getLogger("waypost.server")
 
 _FIRST_SEGMENTS: Final = {
-    "mcp-a2a": ("v0", "v0.1", "search", "explore", "agents", "mcp", "a2a"),
+    "mcp-a2a": ("v0", "v0.1", "mcp", "a2a"),
     "consul": ("v1",),
     "eureka": ("eureka",),
     "nacos": ("nacos",),
     "prometheus": ("prometheus",),
 }
-"""The paths that respond with 501 while their API is disabled.
-
-``.well-known`` is omitted, because 404 is the standard way to publish no catalog there.
-"""
+"""The paths that respond with 501 while their API is disabled."""
 _HTTP_MODULES: Final = (
     "http_server.server",
     "rest.app",

@@ -1,7 +1,6 @@
-"""Test the agent listings with third-party validators and clients."""
+"""Test the agent listings with third-party clients."""
 
 import asyncio
-import json
 import subprocess
 
 import pytest
@@ -9,16 +8,10 @@ import pytest
 from tests.interop.deploy.fleet import fleet
 from tests.interop.deploy.trials import MCP_SERVER
 from tests.support.downloads import from_npm, installed, python_with
-from tests.support.mcp_replicas import AGENT_CARD, Scenario
+from tests.support.mcp_replicas import Scenario
 
 pytestmark = pytest.mark.timeout(400)  # The first run installs the clients.
 
-LIGHTHOUSE = """
-import {ConformanceTester} from 'lighthouse/third-party/ard/ard.js';
-const tester = new ConformanceTester();
-tester.validate_manifest(process.argv[1], 'manifest');
-console.log(JSON.stringify([...tester.errors, ...tester.warnings]));
-"""
 TYPESCRIPT_SDK = """
 import {Client, StreamableHTTPClientTransport} from '@modelcontextprotocol/client';
 const {servers} = await (await fetch(process.argv[1] + '/v0.1/servers')).json();
@@ -50,34 +43,12 @@ async def main():
         print((await client.get_server_details(name)).name)
 asyncio.run(main())
 """,
-    "hf-discover==1.3.7": """
-from discover.cli import app
-for way in (["search", "--registry-url", url], ["navigate", url]):
-    app([*way, "what time is it", "--kind", "mcp", "--json"], standalone_mode=False)
-""",
 }
 
 
 def run_js(package: str, program: str, argument: str) -> str:
     command = [installed("node", "nodejs"), "--input-type=module", "-e", program, argument]
     return subprocess.check_output(command, cwd=from_npm(package), text=True, timeout=60)
-
-
-async def test_manifests_pass_the_ard_conformance_checks(
-    scenario: Scenario,
-) -> None:
-    await scenario.add()
-    await scenario.add("计划 b", body={"a2a": AGENT_CARD, "meta": {"mcp": "/"}})
-
-    for file in ("ard.json", "ai-catalog.json"):
-        manifest = await scenario.get(f"/.well-known/{file}")
-        assert len(manifest["entries"]) == 4
-        for is_right in (True, False):
-            output = await asyncio.to_thread(
-                run_js, "lighthouse@13.8.0", LIGHTHOUSE, json.dumps(manifest)
-            )
-            assert (json.loads(output) == []) is is_right, output
-            manifest["entries"][0]["identifier"] = "clock"
 
 
 @pytest.mark.parametrize("package", FROM_PYPI)

@@ -351,14 +351,10 @@ _MCP_A2A = {
                 *(("PUT", _VERSION), ("DELETE", _VERSION), ("POST", "publish")),
             )
         ),
-        *(f"GET /.well-known/{name}.json" for name in ("ard", "ai-catalog")),
         *(f"GET /mcp/{{name}}/{path}server-card" for path in ("", "versions/{version}/")),
-        *("GET /agents", "GET /agents/{identifier}"),
         "GET /a2a/{agent}/.well-known/agent-card.json",
         of=_queries("include_deleted=true&search=" + "a" * 4_000),
     ),
-    "POST /search": _bodies({"query": {"text": TEXT * 100}}),
-    "POST /explore": _bodies({"resultType": {"facets": [{"field": "tags"}] * 32}}),
 }
 
 HTTP: dict[str, list[Case]] = {

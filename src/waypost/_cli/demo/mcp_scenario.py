@@ -39,11 +39,6 @@ async def run_mcp_scenario(
     async with httpx2.AsyncClient(base_url=f"http://{http_address}") as http:
         urls = await _wait_for_urls(http, 2)
         screen.narrate(f"GET /v0.1/servers lists {' and '.join(urls)}")
-        found = await http.post("/search", json={"query": {"text": "replica name"}})
-        screen.check(
-            "An Agentic Resource Discovery (ARD) search also finds the server",
-            len(found.json()["results"]) == 1,
-        )
         screen.check(
             "Each URL reaches a different replica", await _call_each(urls) == set(REPLICAS)
         )

@@ -100,7 +100,6 @@ class Described(msgspec.Struct, frozen=True, rename="camel"):
     name: str
     description: str
     version: str
-    representative_queries: list[str] = []
     # MCP server fields
     schema: str = msgspec.field(name="$schema", default="")
     title: str = ""

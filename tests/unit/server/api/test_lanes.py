@@ -160,8 +160,7 @@ async def test_lane_is_not_listed_as_an_mcp_server(scenario: Scenario) -> None: 
     await scenario.server.registry.write([ENABLE])
     await scenario.add("clock~fix", name="com.example/clock")
 
-    for path in ("/v0.1/servers?include_deleted=true", "/agents", "/.well-known/ard.json"):
-        assert "clock" not in (await scenario.request(path)).text
+    assert "clock" not in (await scenario.request("/v0.1/servers?include_deleted=true")).text
     ordinary = await scenario.add("clock")
     assert await scenario.urls() == [f"{ordinary.origin}/mcp"]
 

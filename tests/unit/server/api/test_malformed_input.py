@@ -132,8 +132,6 @@ REQUESTS: list[tuple[str, dict[str, Any], Any]] = [
     ("GET /nacos/v1/ns/instance/list", HOST | {"clusters": "c", "healthyOnly": "true"}, None),
     ("GET /nacos/v3/admin/ns/service/list", {"pageNo": 1, "pageSize": 5}, None),
     ("GET /v0.1/servers", {"limit": 1, "cursor": "", "updated_since": "2026-01-01T00:00Z"}, None),
-    ("GET /agents", {"pageSize": 1, "pageToken": "", "filter": "a", "orderBy": "name"}, None),
-    ("POST /search", {}, {"query": {"text": "a", "filter": {"tags": ["a"]}}, "pageSize": 1}),
 ]
 HEADERS = (
     *("accept", "accept-encoding", "authorization", "cache-control", "content-encoding"),

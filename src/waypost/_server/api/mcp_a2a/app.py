@@ -28,12 +28,10 @@ PAGE_MAX: Final = 100
 """The maximum number of entries per page. The official MCP registry has the same limit."""
 _CORS: Final = [
     (b"access-control-allow-origin", b"*"),
-    # POST is not listed, because CORS always allows that method.
     (b"access-control-allow-methods", b"GET, OPTIONS"),
     (b"access-control-allow-headers", b"Authorization, Content-Type, If-None-Match"),
     (b"access-control-expose-headers", b"ETag"),
 ]
-_HOST: Final = re.compile(r"[\w.:\[\]-]{1,260}", re.ASCII)
 _T = TypeVar("_T")
 
 
@@ -99,18 +97,6 @@ def document(request: Request, value: object, media_type: str = JSON) -> Buffere
     if tag in request.headers.get("if-none-match", ""):
         return BufferedResponse(304, headers, b"")
     return BufferedResponse.of(body, 200, media_type.encode(), headers)
-
-
-def origin_of(request: Request) -> str:
-    """Return the base URL that the client used to reach this node."""
-    host = request.headers.get("host", "")
-    if not _HOST.fullmatch(host):
-        raise Invalid(
-            "The Host header is missing or invalid. The server needs this header to build the "
-            "URLs in the response. Set it to name:port.",
-            field="host",
-        )
-    return f"{request.client.scheme}://{host}"
 
 
 def page_size(field: str, requested: int) -> int:

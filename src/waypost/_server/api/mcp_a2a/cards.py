@@ -1,4 +1,4 @@
-"""Render a directory entry in the MCP, A2A and Agentic Resource Discovery (ARD) formats."""
+"""Render a directory entry in the MCP and A2A formats."""
 
 from contextlib import suppress
 from typing import Any, Final
@@ -7,17 +7,13 @@ import msgspec
 
 from waypost._protocol.mcp_a2a.descriptions import HTTP_BINDINGS, without_nulls
 from waypost._protocol.mcp_a2a.server_json import Input
-from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, reversed_domain
-from waypost._server.registry.audit.trail import time_text
+from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing
 
 Card = dict[str, Any]
 SERVER_CARD: Final = "application/mcp-server-card+json"
-AGENT_CARD: Final = "application/a2a-agent-card+json"
 _SCHEMAS: Final = "https://static.modelcontextprotocol.io/schemas"
 _SUMMARY_CHARS_MAX: Final = 100
 """The maximum length of a title or description in the ``server.json`` schema."""
-_QUERIES_MAX: Final = 5
-"""The maximum number of representative queries that ARD recommends for an entry."""
 
 
 def server_json(listing: Listing, replicas: list[ListedReplica]) -> Card:
@@ -86,34 +82,3 @@ def agent_card(listing: Listing) -> Card:
         # fields of the card also come from that replica.
         card["url"] = listing.live[-1].a2a_url(card["url"])
     return card
-
-
-def ard_entry(listing: Listing, origin: str, domain: str) -> Card:
-    """Build an entry that is valid in both ARD 0.91 and AI Catalog 0.9."""
-    described, url = listing.described, f"{origin}/{listing.key.protocol}/{listing.key.name}"
-    if listing.key.protocol == "mcp":
-        publisher, name = listing.key.name.split("/")
-        identifier, title = f"{reversed_domain(publisher)}:{name}", described.title or name
-        kind, url = SERVER_CARD, f"{url}/server-card"
-    else:
-        identifier, title = f"{domain}:{listing.key.name}:agent", described.name or listing.key.name
-        kind, url = AGENT_CARD, f"{url}/.well-known/agent-card.json"
-    skills = described.skills
-    queries = described.representative_queries or [text for s in skills for text in s.examples]
-    queries = list(dict.fromkeys(filter(None, queries)))
-    if len(queries) < 2:  # ARD recommends two to five queries.
-        queries += [described.description or title, f"use {title}"]
-    tags = {tag for each in listing.replicas for tag in each.record.instance.tags}
-    return {
-        "identifier": f"urn:air:{identifier}",
-        "displayName": title,
-        "type": kind,
-        "url": url,
-        "description": described.description,
-        "version": described.version,
-        "tags": sorted(tags.union(*(each.tags for each in skills))),
-        "capabilities": [each.name for each in skills],
-        "representativeQueries": queries[:_QUERIES_MAX],
-        "updatedAt": time_text(listing.updated_ms),
-        "metadata": {"service": listing.key.service, "createdAt": time_text(listing.published_ms)},
-    }

@@ -56,4 +56,4 @@ class CardsApi(DirectoryApi):
         for listing in self.directory.versions(protocol, name, shows, request.namespace):
             if listing.is_listed and version in ("latest", listing.key.version):
                 return listing
-        raise UnknownRoute(f"{name[:200]!r} is not listed. See GET /agents for the live entries.")
+        raise UnknownRoute(f"{name[:200]!r} has no live replica. Check the name and its health.")

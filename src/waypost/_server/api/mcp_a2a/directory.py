@@ -56,7 +56,7 @@ class Directory:
         reads.on_removal(self._by_service, self._compare)
 
     async def all(
-        self, shows: Shows, namespace: str, start: tuple[str, str] = ("", "")
+        self, shows: Shows, namespace: str, start: tuple[str, str]
     ) -> AsyncIterator[list[Listing]]:
         """Yield the listings of each MCP server or A2A agent, in order of protocol and name.
 

@@ -117,9 +117,8 @@ class Listing:
         self.published_ms = self.published_ms or at_ms
 
     def fields(self) -> dict[str, Any]:
-        """Return a copy of the description, without null values and ARD-specific fields."""
+        """Return a copy of the description, without null values."""
         fields = msgspec.json.decode(self.text, type=dict[str, Any])
-        fields.pop("representativeQueries", None)
         return {name: value for name, value in fields.items() if value is not None}
 
     def rank(self) -> tuple[object, ...]:
@@ -154,14 +153,14 @@ def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKe
                     yield ListingKey(protocol, _label(instance.service), "", instance.service), text
 
 
-def reversed_domain(domain: str) -> str:
+def _reversed_domain(domain: str) -> str:
     """Convert ``example.com`` to ``com.example``, or the reverse."""
     return ".".join(reversed(domain.split(".")))
 
 
 def _default_description(instance: Instance, domain: str) -> str:
     server = {
-        "name": f"{reversed_domain(domain)}/{_label(instance.service)}",
+        "name": f"{_reversed_domain(domain)}/{_label(instance.service)}",
         "description": instance.meta.get("description", ""),
         "version": instance.version if VERSION.fullmatch(instance.version) else "0.0.0",
     }

@@ -1,4 +1,4 @@
-"""Tests for the server listings of the MCP registry API and ARD."""
+"""Tests for the server listings of the MCP registry API, and for the cards."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -165,79 +165,31 @@ async def test_only_the_latest_deleted_entries_are_retained(
 async def test_paging_skips_no_entry_after_a_removal(scenario: Scenario) -> None:
     first, *_ = [await scenario.add(name) for name in "abc"]
     cursor = (await scenario.get("/v0.1/servers", limit=2))["metadata"]["nextCursor"]
-    token = (await scenario.get("/agents", pageSize=2))["pageToken"]
-    search = {"query": {"text": "time"}, "pageSize": 2}
-    search["pageToken"] = (await scenario.post("/search", search)).json()["pageToken"]
     await scenario.remove(first)
 
     assert await scenario.listed(cursor=cursor) == ["c 1.0.0"]
-    rest = (
-        await scenario.get("/agents", pageToken=token)
-        | (await scenario.post("/search", search)).json()
-    )
-    assert [each["displayName"] for each in rest["items"] + rest["results"]] == ["c", "c"]
-    assert "pageToken" not in rest
 
 
-async def test_ard_lists_searches_and_explores_entries(
-    scenario: Scenario,
-) -> None:
-    await scenario.add()
-    await scenario.add("sky", description="Forecasts the weather")
-    await scenario.add("planner", body={"a2a": AGENT_CARD})
-
-    items = (await scenario.get("/agents"))["items"]
-    assert len(items) == 3
-    assert all({"identifier", "displayName", "type", "url"} <= set(each) for each in items)
-
-    query = {"text": "weather forecast tools", "filter": {"type": [SERVER_CARD]}}
-    (found,) = (await scenario.post("/search", {"query": query})).json()["results"]
-    assert found["identifier"] == "urn:air:example.com:sky"
-    assert found["score"] in range(1, 101)
-    assert type(found["score"]) is int
-    assert found["source"] == f"http://{scenario.server.http_address}"
-    results = (await scenario.post("/search", {"query": query | {"filter": {}}})).json()["results"]
-    assert [each["displayName"] for each in results] == ["sky", "Planner"]
-
-    explored = await scenario.post(
-        "/explore", {"resultType": {"facets": [{"field": "type", "limit": 1}]}}
-    )
-    facet = {"buckets": [{"value": SERVER_CARD, "count": 2}], "otherCount": 1}
-    assert explored.json() == {"resultType": "facets", "facets": {"type": facet}}
-
-    wanted = f"type = '{SERVER_CARD}' AND createdAfter > '2020-01-01'"
-    ordered = await scenario.get("/agents", filter=wanted, orderBy="displayName DESC")
-    assert [each["displayName"] for each in ordered["items"]] == ["sky", "clock"]
-
-
-async def test_well_known_files_list_cards_with_replica_urls(scenario: Scenario) -> None:
+async def test_agent_card_has_the_urls_of_live_replicas(scenario: Scenario) -> None:
     replica = await scenario.add("planner", body={"a2a": AGENT_CARD})
-    first = await scenario.request("/.well-known/ard.json")
-    agent, _ = entries = first.json()["entries"]
+    path = "/a2a/planner/.well-known/agent-card.json"
+    first = await scenario.request(path)
+    card = first.json()
 
-    assert (await scenario.get("/.well-known/ai-catalog.json"))["entries"] == entries
-    assert await scenario.get(f"/agents/{agent['identifier']}") == agent
-    card = await scenario.get(agent["url"])
     assert "signatures" not in card
     await scenario.post(card["supportedInterfaces"][0]["url"], {"method": "SendMessage"})
     assert replica.requests[0][""] == "POST /rpc HTTP/1.1"
     known = {"if-none-match": first.headers["etag"]}
-    await scenario.request("/.well-known/ard.json", 304, headers=known)
+    await scenario.request(path, 304, headers=known)
     await scenario.remove(replica)
-    await scenario.request("/.well-known/ard.json", 200, headers=known)
-    await scenario.request(agent["url"], 404)
+    await scenario.request(path, 404, headers=known)
 
 
 async def test_error_names_the_invalid_parameter(scenario: Scenario) -> None:
-    for path, fields in (
-        ("/v0.1/servers", ("limit", "cursor", "updated_since")),
-        ("/agents", ("pageSize", "pageToken", "filter", "orderBy")),
-    ):
-        for field in fields:
-            for value in ("0", "é", "-1"):
-                assert field in (await scenario.request(path, 400, params={field: value})).text
-    for body in ({}, [], {"query": {}}, {"query": {"text": 1}}):
-        assert (await scenario.post("/search", body, 400)).json()["errorCode"] == "INVALID_ARGUMENT"
+    for field in ("limit", "cursor", "updated_since"):
+        for value in ("0", "é", "-1"):
+            response = await scenario.request("/v0.1/servers", 400, params={field: value})
+            assert field in response.text
 
 
 async def test_server_stays_listed_with_extra_checks_and_metadata(scenario: Scenario) -> None:
@@ -259,9 +211,8 @@ async def test_server_stays_listed_with_extra_checks_and_metadata(scenario: Scen
 
 async def test_api_can_be_disabled() -> None:
     async with running_server(without=["mcp-a2a"]) as server:
-        for path in ("/v0.1/servers/com.example/clock", "/agents", "/a2a/planner"):
+        for path in ("/v0.1/servers/com.example/clock", "/a2a/planner"):
             await server.request(path, 501)
-        await server.request("/.well-known/ard.json", 404)
 
 
 async def test_unsupported_requests_do_not_look_like_empty_results() -> None:
@@ -270,7 +221,6 @@ async def test_unsupported_requests_do_not_look_like_empty_results() -> None:
         await server.request("/v0.1/servers/com.example%2Fclock/status", 501, method="PATCH")
         await server.request("/v0/servers/a/b/versions/1/status", 501, method="PATCH")
         await server.request("/v0.1/servers/clock", 404)
-        await server.request("/agents?filter=version>1.0", 400)
 
 
 @pytest.mark.parametrize("title", ["", "x" * 150])

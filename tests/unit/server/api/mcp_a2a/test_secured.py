@@ -33,16 +33,12 @@ async def test_listings_follow_the_resolve_grants(scenario: Scenario) -> None:
     await scenario.server.features.identities.handle(
         AccessRequest("allow", "anyone", Grants(resolve=("sky",)))
     )
-    query = {"query": {"text": "time"}, "resultType": {"facets": [{"field": "identifier"}]}}
 
     for headers in ({}, SKY):
         scenario.server.client.headers.update(headers)
-        lists = ["/.well-known/ard.json", "/.well-known/ai-catalog.json", "/agents"]
-        responses = [
-            await scenario.request(each) for each in [*lists, "/v0/servers?include_deleted=true"]
-        ]
-        responses += [await scenario.post(each, query) for each in ("/search", "/explore")]
-        assert all("sky" in each.text and "clock" not in each.text for each in responses)
+        listed = (await scenario.request("/v0/servers?include_deleted=true")).text
+        assert "sky" in listed
+        assert "clock" not in listed
         for path in (f"{CLOCK}/server-card", "/v0/servers/com.example/clock/versions"):
             await scenario.request(path, 404)
         assert await scenario.urls("com.example/sky") == [f"{scenario.replicas[1].origin}/mcp"]
