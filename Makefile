@@ -90,7 +90,7 @@ demo-cluster: $(VENV)/.package  ## Show a three-node cluster surviving failures,
 	@if [ -t 0 ] && [ -t 1 ]; then $(BIN)/waypost demo console; fi
 
 demo-apis: $(VENV)/.demo  ## Show one service through every API, with real clients
-	$(BIN)/waypost demo apis
+	$(BIN)/python -m examples.apis
 
 $(VENV)/.shop: $(VENV)/.package examples/shop/requirements.txt
 	$(INSTALL) --requirement examples/shop/requirements.txt

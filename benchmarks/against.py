@@ -137,8 +137,7 @@ def _etcd(build: Build) -> Speeds:
         speeds |= _rate_and_p99(name, *loaded)
         speeds[f"registrations per CPU second, {name}"] = loaded.per_processor_s
     with ours(python=build.python) as registry:
-        found = registry.bench("renew", "--connections", "8", "--window", "64", *_seconds())
-        speeds["renewals"] = found["ops_per_s"]
+        speeds["renewals"] = registry.bench("renew", SECONDS)
         register_ten(registry.http)
         url = f"http://{registry.http}/api/v1/services/bench-ten"
         speeds["HTTP resolves, 10 instances"], _ = wrk(url, connections=64, seconds=SECONDS)
@@ -165,10 +164,8 @@ def _tls(build: Build) -> Speeds:
 
 def _per_processor_s(registry: Ours, operation: str, line: str = "") -> float:
     before = processor_s(registry.process.pid)
-    found = registry.bench(
-        operation, "--connections", "8", "--window", "64", *_seconds(), line=line
-    )
-    return found["ops_per_s"] * found["seconds"] / (processor_s(registry.process.pid) - before)
+    operations = registry.bench(operation, SECONDS, line) * SECONDS
+    return operations / (processor_s(registry.process.pid) - before)
 
 
 def _shell_resolves(build: Build, registry: Ours) -> float:
@@ -310,7 +307,3 @@ def _show(pairs: Pairs, commit: str) -> int:
             each = "  ".join(f"{ratio:.2f}" for ratio in ratios)
             print(f"{what:42}{both}  {side[:21]:21}{ratio:6.2f}   ({each}){note}")
     return 1 if slower else 0
-
-
-def _seconds() -> tuple[str, str]:
-    return "--seconds", str(SECONDS)

@@ -12,7 +12,11 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+import uvloop
+
+from benchmarks.frames import per_second
 from waypost._cli.demo.ports import free_ports
+from waypost._protocol.connection_string import parse_connection_string
 
 PYTHON = sys.executable
 ANY_PORTS = ("--port", "0", "--http-port", "0", "--dns-port", "0")
@@ -32,14 +36,10 @@ class Ours:
         host, port = self.native.rsplit(":", 1)
         return host, int(port)
 
-    def bench(self, *arguments: str, line: str = "") -> dict[str, float]:
-        """Run ``waypost bench`` in a subprocess and return its JSON result."""
-        command = [PYTHON, "-m", "waypost", "bench", *arguments, "--json"]
-        command += ["--server", line or self.native]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise RuntimeError(f"The command '{' '.join(command)}' failed: {done.stderr}")
-        return json.loads(done.stdout)
+    def bench(self, operation: str, seconds: float, line: str = "") -> float:
+        """Return the operations per second. ``line`` is the connection string of a secured node."""
+        registry = parse_connection_string(line or self.native)
+        return uvloop.run(per_second(registry, operation, seconds))
 
 
 @contextlib.contextmanager

@@ -70,7 +70,6 @@ GROUPS: Final = {
         "status": "waypost._cli.services:status",
         "cluster": "waypost._cli.cluster:cluster",
         "snapshot": "waypost._cli.snapshot:snapshot",
-        "bench": "waypost._cli.bench.command:bench",
     },
     "Connect other systems": {
         "agent": "waypost._cli.agent:agent",
@@ -95,7 +94,6 @@ SERVER_COMMANDS: Final = {
     "snapshot": "Save, inspect and restore backups.",
     "sync": "Continuously copy instances between two registries.",
     "demo": "Run a failover demo with live traffic.",
-    "bench": "Benchmark a registry.",
 }
 """The summaries of the commands that cannot be imported without the ``waypost[server]`` extra."""
 _GC_YOUNG: Final = 50_000

@@ -57,7 +57,7 @@ async def test_a2a_agent_is_found_by_search_and_called(binding: str) -> None:
     request = SendMessageRequest(message=new_text_message("where?", role=Role.ROLE_USER))
     command = f"env BINDING={binding} uvicorn shop.agent:app --port 8000"
     async with fleet(command, 2) as replicas, httpx.AsyncClient(timeout=30) as http:
-        base = f"{replicas.url}/a2a/{replicas.records[0].instance.service}"
+        base = f"{replicas.url}/a2a/orders"
         config = ClientConfig(httpx_client=http, supported_protocol_bindings=[binding])
 
         async def call() -> int:

@@ -11,14 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from examples.apis.scenario import ClientObservations
 from tests.support.processes import WAYPOST, Cli, is_alive, run_process
 from tests.support.terminal import start_on_terminal
 from tests.support.waiting import TIMEOUT_S, poll_until
-from waypost._cli.demo.apis_scenario import ClientObservations, missing_clients
 from waypost._cli.demo.ledger import find_violations
 from waypost._cli.demo.processes import DemoProcess
 from waypost._cli.demo.screen import DemoScreen
 
+APIS_DEMO = [sys.executable, "-m", "examples.apis"]
 DEMO_TIMEOUT_S = 4 * TIMEOUT_S
 """A demo has a dozen steps, most of which start a process."""
 
@@ -46,23 +47,23 @@ def demo_processes(cli: Cli) -> dict[int, str]:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "measured"),
+    ("command", "measured"),
     [
-        (["demo"], "Time until the faulty version was rolled back"),
+        ([*WAYPOST, "demo"], "Time until the faulty version was rolled back"),
         pytest.param(
-            ["demo", "cluster"],
+            [*WAYPOST, "demo", "cluster"],
             "Write pause when switching from raft to paxos",
             marks=pytest.mark.prove,
         ),
-        pytest.param(["demo", "apis"], "Drain: fastest and slowest API", marks=pytest.mark.prove),
+        pytest.param(APIS_DEMO, "Drain: fastest and slowest API", marks=pytest.mark.prove),
     ],
 )
 def test_demo_passes_and_cleans_up(
-    cli: Cli, tmp_path: Path, arguments: list[str], measured: str
+    cli: Cli, tmp_path: Path, command: list[str], measured: str
 ) -> None:
     cli.env |= {"http_proxy": "http://127.0.0.1:1", "ALL_PROXY": "http://127.0.0.1:1"}
 
-    result = run_process([*WAYPOST, *arguments], env=cli.env, timeout_s=DEMO_TIMEOUT_S)
+    result = run_process(command, env=cli.env, timeout_s=DEMO_TIMEOUT_S)
 
     assert result.code == 0, result.out
     assert result.err == ""
@@ -91,17 +92,17 @@ def test_interrupted_demo_on_a_terminal_cleans_up(cli: Cli, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    ("arguments", "line", "number"),
+    ("command", "line", "number"),
     [
-        (["demo"], "hello-", signal.SIGTERM),
-        pytest.param(["demo", "apis"], "3. ", signal.SIGINT, marks=pytest.mark.prove),
-        pytest.param(["demo", "apis"], "3. ", signal.SIGTERM, marks=pytest.mark.prove),
+        ([*WAYPOST, "demo"], "hello-", signal.SIGTERM),
+        pytest.param(APIS_DEMO, "3. ", signal.SIGINT, marks=pytest.mark.prove),
+        pytest.param(APIS_DEMO, "3. ", signal.SIGTERM, marks=pytest.mark.prove),
     ],
 )
 def test_signaled_demo_cleans_up(
-    cli: Cli, tmp_path: Path, arguments: list[str], line: str, number: int
+    cli: Cli, tmp_path: Path, command: list[str], line: str, number: int
 ) -> None:
-    with cli.start(*arguments) as demo:
+    with cli.start(command=command) as demo:
         demo.wait_for_stdout(line)
         assert len(demo_processes(cli)) >= 3
         demo.send_signal(number)
@@ -133,10 +134,10 @@ def test_cluster_demo_fails_without_a_majority(cli: Cli) -> None:
 def test_apis_demo_fails_if_a_client_misses_a_change(
     cli: Cli,
 ) -> None:
-    with cli.start("demo", "apis") as demo:
+    with cli.start(command=APIS_DEMO) as demo:
         demo.wait_for_stdout("6. Kill by-native")
         (client,) = [
-            pid for pid, command in demo_processes(cli).items() if "api_clients dns " in command
+            pid for pid, command in demo_processes(cli).items() if "apis.clients dns " in command
         ]
         demo.wait_for_stdout("7. Restart by-native")
         os.kill(client, signal.SIGKILL)
@@ -152,7 +153,7 @@ def test_apis_demo_fails_if_a_client_misses_a_change(
 
 @pytest.mark.prove
 def test_apis_demo_fails_if_its_registry_dies(cli: Cli) -> None:
-    with cli.start("demo", "apis") as demo:
+    with cli.start(command=APIS_DEMO) as demo:
         demo.wait_for_stdout("4. Pass the health check")
         (registry,) = [pid for pid, command in demo_processes(cli).items() if " serve " in command]
         demo.wait_for_stdout("5. Drain by-eureka")
@@ -180,12 +181,6 @@ def test_client_view_is_timed_from_the_change() -> None:
     assert observed.first(frozenset({"one", "two"}), at + 1) == at + 1
     assert observed.first(frozenset({"one"}), began) is None
     assert observed.first(frozenset(), began) is None
-
-
-def test_missing_client_packages_are_listed_once() -> None:
-    assert missing_clients() == ""
-    packages = {"click": "click", "no-such-client": "'it[all]'", "nor-this-one": "'it[all]'"}
-    assert missing_clients(packages) == "'it[all]'"
 
 
 def test_ledger_finds_repeated_missing_and_reordered_changes() -> None:

@@ -67,11 +67,6 @@ snapshot save: --http --stale
 sync: --from --to --both --service --hold --dry-run --from-token-file --to-token-file --from-ca
     --to-ca --ready-file --verbose
 doctor: --bundle --cluster --port --http-port --dns-port
-bench pick: --instances --policy --seconds
-bench renew: --connections --window --seconds
-bench resolve: --linearizable --connections --window --seconds
-bench watch: --rate --connections --window --seconds
-bench write: --connections --window --seconds
 xds-bootstrap: --language --zone --id --tls --namespace
 """
 COMMON = {"--namespace", "--server", "--data-dir", "--secret-file", "--json"}

@@ -3,9 +3,9 @@
 Nothing is simulated. Registries and providers run as separate processes and are killed with
 SIGKILL. Every check is evaluated and every number is measured during the run.
 
-The scenarios are in ``scenario``, ``cluster_scenario`` and ``apis_scenario``. They use
-``processes`` to manage child processes, ``provider`` as the demo service, ``traffic`` and
-``ledger`` to generate load, ``api_clients`` for third-party clients, and ``screen`` for output.
+The scenarios are in ``scenario`` and ``cluster_scenario``. They use ``processes`` to manage child
+processes, ``provider`` as the demo service, ``traffic`` and ``ledger`` to generate load, and
+``screen`` for output.
 """
 
 import sys
@@ -37,7 +37,7 @@ def demo(context: click.Context) -> int:
         return exits.OK
     from waypost._cli.demo.scenario import run_scenario
 
-    return _play(run_scenario)
+    return run_demo(run_scenario)
 
 
 @demo.command("cluster")
@@ -53,7 +53,7 @@ def cluster() -> int:
     """
     from waypost._cli.demo.cluster_scenario import run_cluster_scenario
 
-    return _play(run_cluster_scenario)
+    return run_demo(run_cluster_scenario)
 
 
 @demo.command("console")
@@ -65,32 +65,11 @@ def console() -> int:
     """
     from waypost._cli.demo.playground import run_playground
 
-    return _play(run_playground)
+    return run_demo(run_playground)
 
 
-@demo.command("apis")
-def apis() -> int:
-    """Show one service through every supported API.
-
-    Real clients use the native, HTTP, DNS, Consul, Eureka, Nacos, Prometheus and xDS APIs to follow
-    a service while its instances fail health checks, are drained and are killed. The demo takes
-    less than a minute, uses free ports and a temporary directory, and cleans up when it exits.
-
-    \b
-    Exit codes: 0 all checks passed, 5 a check failed,
-    64 a client library is not installed.
-    """
-    from waypost._cli.demo.apis_scenario import missing_clients, run_apis_scenario
-
-    if missing := missing_clients():
-        raise click.UsageError(
-            "This demo needs client libraries that are not installed. Run 'pip install "
-            f"{missing}', or 'make demo-apis' in a source checkout."
-        )
-    return _play(run_apis_scenario)
-
-
-def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -> int:
+def run_demo(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -> int:
+    """Run a scenario in a temporary directory, clean up, and return the exit code."""
     import asyncio
     import logging
     import os

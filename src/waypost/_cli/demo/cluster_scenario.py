@@ -110,7 +110,7 @@ class _ClusterScenario:
         await asyncio.gather(
             *(
                 self._processes.start_program(
-                    name, "provider", "http", "native", server, SERVICE, name, str(LEASE_S)
+                    name, "waypost._cli.demo.provider", server, SERVICE, name, str(LEASE_S)
                 )
                 for name in providers
             )

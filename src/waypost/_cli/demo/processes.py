@@ -67,15 +67,13 @@ class DemoProcesses:
             for word in (option, "0")
         ]
         data = ["--name", name, "--data-dir", str(self._directory / f"data-{name}")]
-        return await self._start(name, "waypost", "serve", "--quiet", *ports, *data, *options)
+        return await self.start_program(
+            name, "waypost", "serve", "--quiet", *ports, *data, *options
+        )
 
     def wipe(self, name: str) -> None:
         """Delete a node's data directory."""
         shutil.rmtree(self._directory / f"data-{name}")
-
-    async def start_program(self, name: str, module: str, *arguments: str) -> DemoProcess:
-        """Run a module of the demo package and wait for its first line of output."""
-        return await self._start(name, f"waypost._cli.demo.{module}", *arguments)
 
     def kill(self, process: DemoProcess) -> None:
         """Kill a process with SIGKILL and wait for it to exit."""
@@ -108,7 +106,8 @@ class DemoProcesses:
             for line in path.read_text(errors="replace").splitlines()[-LAST_LINES:]
         ]
 
-    async def _start(self, name: str, module: str, *arguments: str) -> DemoProcess:
+    async def start_program(self, name: str, module: str, *arguments: str) -> DemoProcess:
+        """Run a module and wait for its first line of output."""
         with (self._directory / f"{name}.err").open("ab") as errors:
             process = subprocess.Popen(  # noqa: ASYNC220 - it returns at once
                 [sys.executable, "-m", module, *arguments],

@@ -1,49 +1,28 @@
 """The demo provider, which registers itself and responds to every call with its name.
 
-    python -m waypost._cli.demo.provider PROTOCOL API ADDRESS SERVICE NAME TTL [VERSION]
+    python -m waypost._cli.demo.provider ADDRESS SERVICE NAME TTL [VERSION]
 
-The provider serves HTTP, gRPC or MCP and prints one JSON line after registering. It exits when its
-standard input closes, so it never outlives the demo. Writing ``critical`` or ``passing`` to its
-standard input changes the health that it reports. The version ``FAULTY`` fails some HTTP calls.
+The provider serves HTTP and prints one JSON line after registering. It exits when its standard
+input closes, so it never outlives the demo.
 """
 
-import asyncio
-import importlib
 import itertools
+import json
 import signal
-import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
-from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, Final
+from typing import Final
 
 import waypost
-from waypost._cli.demo.api_clients import EUREKA_S, WHO, own_stdout
-from waypost._protocol.host_port import split_host_port
 
 HOST: Final = "127.0.0.1"
-REPORT_EVERY_S: Final = 1.0
-"""How often to update the Consul TTL check.
-
-The interval is much shorter than the TTL that the demo uses.
-"""
-SERVER: Final = {
-    "name": "com.example/tools",
-    "description": "Returns the replica name",
-    "version": "1.0.0",
-}
 FAULTY: Final = "1.1"
 """The version that fails every third call, although it reports itself as healthy."""
-Report = Callable[[str], None]
-"""A function that reports the provider's health to the registry."""
 
 
-def serve_http(name: bytes, statuses: tuple[int, ...] = (200,)) -> int:
+def serve_http(name: bytes, statuses: tuple[int, ...]) -> int:
     """Start an HTTP server in the background and return its port. It cycles through statuses."""
     next_status = itertools.cycle(statuses).__next__
 
@@ -65,130 +44,17 @@ def serve_http(name: bytes, statuses: tuple[int, ...] = (200,)) -> int:
     return server.server_address[1]
 
 
-def serve_grpc(name: bytes) -> int:
-    """Start a gRPC server in the background and return its port."""
-    library: Any = importlib.import_module("grpc")
-
-    def respond(_request: bytes, _context: object) -> bytes:
-        return name
-
-    service, _, method = WHO.strip("/").partition("/")
-    handler = library.unary_unary_rpc_method_handler(respond)
-    server = library.server(ThreadPoolExecutor(2))
-    server.add_generic_rpc_handlers(
-        (library.method_handlers_generic_handler(service, {method: handler}),)
-    )
-    port: int = server.add_insecure_port(f"{HOST}:0")
-    server.start()
-    # This thread keeps a reference to the server, so that the server is not garbage-collected.
-    threading.Thread(target=server.wait_for_termination, daemon=True).start()
-    return port
-
-
-def serve_mcp(name: bytes) -> int:
-    """Start an MCP server in the background with the official SDK and return its port."""
-    library: Any = importlib.import_module("mcp.server")
-    uvicorn: Any = importlib.import_module("uvicorn")
-
-    def who() -> str:
-        return name.decode()
-
-    tools = library.MCPServer("demo", log_level="ERROR")
-    tools.add_tool(who)
-    app = tools.streamable_http_app(stateless_http=True)
-    # Avoid uvloop, which can crash the process if it still runs at exit (CPython gh-124619).
-    config = uvicorn.Config(app, loop="asyncio", log_level="error")
-    listener = socket.create_server((HOST, 0))
-    threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
-    port: int = listener.getsockname()[1]
-    return port
-
-
-@contextmanager
-def native(
-    address: str, service: str, name: str, port: int, ttl_s: int, **more: Any
-) -> Generator[Report, None, None]:
-    """Register the provider with Waypost's own client library."""
-    with (
-        waypost.connect(address, cache_dir=None) as registry,
-        registry.register(
-            service, id=name, host=HOST, port=port, ttl=ttl_s, **more
-        ) as registration,
-    ):
-        yield registration.set_health  # type: ignore[misc]
-
-
-@contextmanager
-def consul(
-    address: str, service: str, name: str, port: int, ttl_s: int
-) -> Generator[Report, None, None]:
-    """Register the provider with py-consul, and update its TTL check from a background thread."""
-    library: Any = importlib.import_module("consul")
-    client = library.Consul(*split_host_port(address))
-    check, check_id = library.Check.ttl(f"{ttl_s}s"), f"service:{name}"
-    client.agent.service.register(service, service_id=name, address=HOST, port=port, check=check)
-    lock, last = threading.Lock(), "passing"
-
-    def report(health: str) -> None:
-        nonlocal last
-        with lock:
-            last = health
-            agent = client.agent.check
-            send = agent.ttl_pass if health == "passing" else agent.ttl_fail
-            send(check_id, notes=f"The provider reported {health}.")
-
-    def repeat() -> None:
-        while True:
-            report(last)
-            time.sleep(REPORT_EVERY_S)
-
-    report(last)
-    threading.Thread(target=repeat, daemon=True).start()
-    yield report
-
-
-@contextmanager
-def eureka(
-    address: str, service: str, name: str, port: int, ttl_s: int
-) -> Generator[Report, None, None]:
-    """Register the provider with py-eureka-client, which renews the lease in the background."""
-    library: Any = importlib.import_module("py_eureka_client.eureka_client")
-    client = library.EurekaClient(
-        eureka_server=f"http://{address}/eureka",
-        app_name=service,
-        instance_id=name,
-        instance_ip=HOST,
-        instance_host=HOST,
-        instance_port=port,
-        renewal_interval_in_secs=EUREKA_S,
-        duration_in_secs=ttl_s,
-    )
-    asyncio.run(client.start())
-    yield lambda _: None
-
-
-SERVE: Final = {"http": serve_http, "grpc": serve_grpc, "mcp": serve_mcp}
-REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
-    each.__name__: each for each in (native, consul, eureka)
-}
-
-
-def main(
-    protocol: str, api: str, address: str, service: str, name: str, ttl_s: str, version: str = ""
-) -> None:
+def main(address: str, service: str, name: str, ttl_s: str, version: str = "") -> None:
     """Start the provider's server, register it, and run until standard input closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
-    send = own_stdout()
-    serve = partial(serve_http, statuses=(200, 200, 500)) if version == FAULTY else SERVE[protocol]
-    port = serve(name.encode())
+    port = serve_http(name.encode(), (200, 200, 500) if version == FAULTY else (200,))
     began = time.monotonic()
-    more: dict[str, object] = {"mcp": SERVER} if protocol == "mcp" else {}
-    if version:
-        more["version"] = version
-    with REGISTER[api](address, service, name, port, int(ttl_s), **more) as report:
-        send({"event": "registered", "id": name, "port": port, "began": began})
-        for line in sys.stdin:
-            report(line.strip())
+    with (
+        waypost.connect(address, cache_dir=None) as registry,
+        registry.register(service, id=name, host=HOST, port=port, ttl=int(ttl_s), version=version),
+    ):
+        print(json.dumps({"id": name, "port": port, "began": began}), flush=True)
+        sys.stdin.read()
 
 
 if __name__ == "__main__":

@@ -277,7 +277,7 @@ class _Scenario:
     async def _add_provider(self, name: str, version: str = VERSION) -> DemoProcess:
         began = time.monotonic()
         provider = await self._processes.start_program(
-            name, "provider", "http", "native", self.server, SERVICE, name, str(LEASE_S), version
+            name, "waypost._cli.demo.provider", self.server, SERVICE, name, str(LEASE_S), version
         )
         self._providers.append(provider)
         self._screen.narrate(

@@ -2,20 +2,17 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from typing import Final
 
 from rich import box
 from rich.console import Console
 from rich.live import Live
-from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
 from waypost._cli.demo.traffic import Traffic
 
-SEEN: Final = "●"
-"""The symbol that marks a provider as visible to a client in the demo's tables."""
 WINDOW_S: Final = 1.0
 """The period over which call rates and traffic shares are computed.
 
@@ -71,15 +68,6 @@ class DemoScreen:
             bool(calls) and not failures,
             f"{len(failures)} failed, starting with {failures[-1].error}" if failures else "",
         )
-
-    def table(self, head: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-        """Print a table."""
-        table = Table(*head, box=box.SIMPLE_HEAD, header_style="bold", show_edge=False)
-        for row in rows:
-            table.add_row(*(Text(cell, "green" if cell == SEEN else "") for cell in row))
-        self._console.print()
-        self._console.print(Padding(table, (0, 0, 0, 1)))
-        self._console.print()
 
     def measured(self, what: str, value: str) -> None:
         """Record a measurement for the final summary."""

@@ -1,4 +1,4 @@
-"""The scenario of ``waypost demo apis``.
+"""The scenario of ``make demo-apis``.
 
 Three providers register the same service through different APIs, and a typical client of each API
 follows that service. Each step makes one change and ends when all clients have seen the change or
@@ -11,21 +11,27 @@ import json
 import shutil
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from importlib.metadata import PackageNotFoundError, distribution
 from typing import IO, Any, Final
 
 import httpx2
 import msgspec
+from rich import box
+from rich.console import Console
+from rich.padding import Padding
+from rich.table import Table
+from rich.text import Text
 
-from waypost._cli.demo.api_clients import WHO
-from waypost._cli.demo.mcp_scenario import run_mcp_scenario
+from examples.apis.clients import WHO
+from examples.apis.mcp_scenario import run_mcp_scenario
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
-from waypost._cli.demo.screen import SEEN, DemoScreen, ms_since
+from waypost._cli.demo.screen import DemoScreen, ms_since
 from waypost._protocol.host_port import split_host_port
 
 SERVICE: Final = "orders"
+SEEN: Final = "●"
+"""The symbol that marks a provider as visible to a client in the demo's tables."""
 SEEN_S_MAX: Final = 15.0
 """The maximum time to wait for a client to see a change.
 
@@ -62,17 +68,6 @@ Next steps:
   curl '127.0.0.1:8500/nacos/v1/ns/instance/list?serviceName=orders'    Nacos
   curl 'http://127.0.0.1:8500/prometheus/sd?service=orders'             Prometheus
   waypost serve --xds-port 8502            Also serve xDS (see 'waypost xds-bootstrap')"""
-PACKAGES: Final = {
-    "py-consul": "py-consul",
-    "py-eureka-client": "py-eureka-client",
-    "nacos-sdk-python": "nacos-sdk-python",
-    "ngh2": "ngh2",
-    "dnspython": "dnspython",
-    "mcp": "mcp",
-    "grpcio": "grpcio",
-    "protobuf": "protobuf",
-}
-"""The Python packages that the demo's clients need, mapped to their ``pip install`` arguments."""
 
 
 Names = frozenset[str]
@@ -84,7 +79,7 @@ class DemoApi(msgspec.Struct, frozen=True, gc=False):
 
     name: str
     program: str
-    """The name of the client function in ``api_clients``."""
+    """The name of the client function in ``clients``."""
     opens_at: str
     """The name of the field that holds this API's address in the registry's startup JSON."""
     path: str
@@ -104,17 +99,6 @@ APIS: Final = (
     DemoApi("xDS", "xds", "xds", "", "grpcio", "push"),
 )
 BY_NATIVE, BY_CONSUL, BY_EUREKA = PROVIDERS = ("by-native", "by-consul", "by-eureka")
-
-
-def missing_clients(packages: Mapping[str, str] = PACKAGES) -> str:
-    """Return the ``pip install`` arguments for the missing packages, or an empty string."""
-    missing: dict[str, None] = {}
-    for package, wanted in packages.items():
-        try:
-            distribution(package)
-        except PackageNotFoundError:
-            missing[wanted] = None
-    return " ".join(missing)
 
 
 async def run_apis_scenario(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:  # noqa: ARG001
@@ -188,7 +172,7 @@ class _ApisScenario:
         registry = await self._processes.start_registry("--xds-port", "0")
         screen.narrate(f"The registry (pid {registry.process.pid}) was ready in {ms_since(began)}")
         self._addresses = {api.program: registry.ready[api.opens_at] for api in APIS}
-        screen.table(
+        _print_table(
             ("API", "Address", "Client", "Updates"),
             [
                 (api.name, self._addresses[api.program] + api.path, api.client, api.updates)
@@ -321,7 +305,7 @@ class _ApisScenario:
             )
             for api, ms in took.items()
         ]
-        self._screen.table(("API", "Client", *PROVIDERS, "Delay"), rows)
+        _print_table(("API", "Client", *PROVIDERS, "Delay"), rows)
         blind = [
             f"{api.name} returns {_listed(self._clients[api].now) or 'nothing'}"
             for api, ms in took.items()
@@ -332,7 +316,7 @@ class _ApisScenario:
     async def _look_through(self, api: DemoApi) -> None:
         actor = await self._processes.start_program(
             f"client-{api.program}",
-            "api_clients",
+            "examples.apis.clients",
             api.program,
             self._addresses[api.program],
             SERVICE,
@@ -346,7 +330,14 @@ class _ApisScenario:
         began = time.monotonic()
         api = name.removeprefix("by-")
         provider = await self._processes.start_program(
-            name, "provider", "grpc", api, self._addresses[api], SERVICE, name, str(TTL_S)
+            name,
+            "examples.apis.provider",
+            "grpc",
+            api,
+            self._addresses[api],
+            SERVICE,
+            name,
+            str(TTL_S),
         )
         self._providers[name] = provider
         for place in [place for place, whose in self._names.items() if whose == name]:
@@ -415,3 +406,10 @@ def _call(address: str) -> str:
 
 def _listed(names: Names) -> str:
     return " and ".join(sorted(names))
+
+
+def _print_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    table = Table(*head, box=box.SIMPLE_HEAD, header_style="bold", show_edge=False)
+    for row in rows:
+        table.add_row(*(Text(cell, "green" if cell == SEEN else "") for cell in row))
+    Console().print(Padding(table, (1, 0, 1, 1)))

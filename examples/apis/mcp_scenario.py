@@ -1,4 +1,4 @@
-"""The last step of ``waypost demo apis``, which discovers, calls and kills an MCP server."""
+"""The last step of ``make demo-apis``, which discovers, calls and kills an MCP server."""
 
 import asyncio
 import importlib
@@ -32,7 +32,9 @@ async def run_mcp_scenario(
     screen.act("8. Discover two replicas of an MCP server and call them with the official SDK")
     first, second = await asyncio.gather(
         *(
-            processes.start_program(name, "provider", "mcp", "native", native, "tools", name, "5")
+            processes.start_program(
+                name, "examples.apis.provider", "mcp", "native", native, "tools", name, "5"
+            )
             for name in REPLICAS
         )
     )

@@ -1,6 +1,6 @@
-"""The consumers of ``waypost demo apis``, one for each API.
+"""The consumers of ``make demo-apis``, one for each API.
 
-    python -m waypost._cli.demo.api_clients CLIENT ADDRESS SERVICE
+    python -m examples.apis.clients CLIENT ADDRESS SERVICE
 
 Each consumer runs as a separate process and exits when its standard input closes. It prints a JSON
 line whenever the set of instances that it would call changes. Instances are identified by
@@ -35,7 +35,7 @@ This interval is included in the delays that the demo measures, so it is kept sh
 POLL_INTERVAL_S: Final = 0.1
 """The polling interval for APIs without change notifications.
 
-If you change this value, also update the ``APIS`` table in ``apis_scenario``.
+If you change this value, also update the ``APIS`` table in ``scenario``.
 """
 EUREKA_S: Final = 1
 """The Eureka client's refresh interval in seconds.

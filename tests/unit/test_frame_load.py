@@ -1,11 +1,11 @@
-"""The load generators of ``waypost bench`` pair each request with its own response."""
+"""The load generators of the benchmarks pair each request with its own response."""
 
 import contextlib
 
 import pytest
 
+from benchmarks.frames import BenchConnection, connect_all
 from tests.support.scripted_node import Peer, scripted
-from waypost._cli.bench.load import BenchConnection, connect_all
 from waypost._protocol import wire
 from waypost._protocol.connection_string import ConnectionString
 from waypost.errors import Unavailable

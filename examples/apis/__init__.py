@@ -1,0 +1,1 @@
+"""Show one service through every API, with real clients. Run it with ``make demo-apis``."""

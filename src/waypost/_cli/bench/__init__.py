@@ -1,1 +1,0 @@
-"""The ``waypost bench`` command and its load generators."""
