@@ -6,7 +6,7 @@ from typing import Final
 
 from waypost.errors import Rejected
 
-_SERVER_MODULES: Final = ("httptools", "jwt", "zstandard")
+_SERVER_MODULES: Final = ("httptools", "jwt", "prometheus_client", "zstandard")
 """The modules that the server requires. uvloop is not listed because it is optional."""
 
 

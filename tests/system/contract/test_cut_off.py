@@ -144,8 +144,8 @@ async def test_node_without_quorum_reports_it_on_every_api(faulty: Cluster, serv
     assert status["age_ms"] > 2_000
     assert ready.status_code == 503
     assert message in ready.json()["detail"]
-    assert "waypost_writable 0" in metrics
-    assert "waypost_hears_majority 0" in metrics
+    assert "waypost_writable 0.0" in metrics
+    assert "waypost_hears_majority 0.0" in metrics
     assert leader == ""
     assert listed["age_ms"] > 2_000
     assert int(read["x-consul-lastcontact"]) > 2_000

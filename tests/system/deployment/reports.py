@@ -13,7 +13,7 @@ from tests.system.deployment.plain_consumers import request
 from tests.system.deployment.registries import RaftRegistry
 
 _COUNTER: Final = re.compile(
-    r'^waypost_traffic_requests_total\{service="orders",.*source="(\w+)"\} (\S+)$', re.MULTILINE
+    r'^waypost_traffic_requests_total\{service="orders",source="(\w+)",.*\} (\S+)$', re.MULTILINE
 )
 _markers = itertools.cycle(range(409, 418))
 """Client errors that no consumer causes. The figures forget each one before its next use."""

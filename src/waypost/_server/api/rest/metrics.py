@@ -1,19 +1,16 @@
-"""REST request metrics and the Prometheus text format.
+"""REST request metrics and the Prometheus text format."""
 
-The format is written directly because it takes only a few functions, and because the node's metrics
-are computed at scrape time and rendered without blocking the event loop. See
-https://prometheus.io/docs/instrumenting/exposition_formats/ ("Text-based format").
-"""
-
-import math
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import accumulate, chain
+from collections.abc import Iterable
+from itertools import accumulate
 from typing import Final
 
+import prometheus_client
+from prometheus_client.registry import Collector
+
 from waypost._server.registry.metrics import Metric, Samples, metric
-from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.chunking import pause
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
@@ -21,6 +18,11 @@ BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 
 
 The smallest buckets measure cached reads, and the largest measure writes that wait for a leader
 election.
+"""
+_SAMPLES_AT_ONCE: Final = 100
+"""The number of samples that prometheus-client renders in about 2 ms.
+
+It cannot pause, and the largest family would stall the event loop for 400 ms.
 """
 
 
@@ -45,8 +47,10 @@ class HttpMetrics:
         ]
         latencies: Samples = []
         for route, counts in self._latencies.items():
-            buckets = zip((*BUCKETS_S, math.inf), accumulate(counts), strict=True)
-            latencies += (({"route": route, "le": _number(bound)}, n) for bound, n in buckets)
+            buckets = zip(
+                (*(f"{each:g}" for each in BUCKETS_S), "+Inf"), accumulate(counts), strict=True
+            )
+            latencies += (({"route": route, "le": bound}, n) for bound, n in buckets)
             latencies.append(({"route": route}, self._seconds[route]))
         return [
             metric("waypost_http_requests_total", requests),
@@ -56,43 +60,34 @@ class HttpMetrics:
 
 async def exposition(metrics: Iterable[Metric]) -> bytes:
     """Render metrics in the Prometheus text format."""
-    lines = chain.from_iterable(map(_lines, metrics))
-    return "".join([f"{line}\n" async for line in cooperatively(lines)]).encode()
+    texts: list[bytes] = []
+    for family in metrics:
+        for start in range(0, len(family.samples) or 1, _SAMPLES_AT_ONCE):
+            text = prometheus_client.generate_latest(_Part(family, start))
+            # The HELP and TYPE lines may appear only once for each family.
+            texts.append(text.split(b"\n", 2)[2] if start else text)
+            await pause()
+    return b"".join(texts)
 
 
-def _lines(family: Metric) -> Iterator[str]:
-    """Yield the HELP, TYPE and sample lines of one metric family."""
-    name, kind = family.name, family.kind
-    yield from _head(name, kind, family.help)
-    count = 0.0
-    for labels, value in family.samples:
-        if kind != "histogram":
-            yield _sample(name, labels, value)
-        elif "le" in labels:
-            yield _sample(f"{name}_bucket", labels, count := value)
-        else:
-            yield _sample(f"{name}_sum", labels, value)
-            yield _sample(f"{name}_count", labels, count)
+class _Part(Collector):
+    """Consecutive samples of one metric family."""
 
+    def __init__(self, family: Metric, start: int) -> None:
+        self._family = family
+        self._samples = family.samples[start : start + _SAMPLES_AT_ONCE]
 
-def _head(name: str, kind: str, help_: str) -> Iterator[str]:
-    escaped = help_.replace("\\", r"\\").replace("\n", r"\n")
-    yield f"# HELP {name} {escaped}"
-    yield f"# TYPE {name} {kind}"
-
-
-def _sample(name: str, labels: Mapping[str, str], value: float) -> str:
-    if not labels:
-        return f"{name} {_number(value)}"
-    inner = ",".join(f'{label}="{_escaped(text)}"' for label, text in labels.items())
-    return f"{name}{{{inner}}} {_number(value)}"
-
-
-def _escaped(text: str) -> str:
-    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
-
-
-def _number(value: float) -> str:
-    if math.isinf(value):
-        return "+Inf" if value > 0 else "-Inf"
-    return str(int(value)) if value == int(value) else repr(value)
+    def collect(self) -> list[prometheus_client.Metric]:
+        name, kind = self._family.name, self._family.kind
+        part = prometheus_client.Metric(name.removesuffix("_total"), self._family.help, kind)
+        for labels, value in self._samples:
+            if kind != "histogram":
+                part.add_sample(name, labels, value)
+            else:
+                part.add_sample(
+                    f"{name}_bucket" if "le" in labels else f"{name}_sum", labels, value
+                )
+            if labels.get("le") == "+Inf":
+                others = {label: text for label, text in labels.items() if label != "le"}
+                part.add_sample(f"{name}_count", others, value)
+        return [part]

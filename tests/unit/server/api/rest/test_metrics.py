@@ -26,10 +26,17 @@ async def test_arbitrary_label_value_round_trips(value: str, number: float) -> N
     assert family.help == "Help with \\ and\nlines."
 
 
-async def test_sample_without_labels_has_no_braces() -> None:
-    assert await exposition([Metric("m", "counter", "H.", [({}, 3.0)])]) == (
-        b"# HELP m H.\n# TYPE m counter\nm 3\n"
-    )
+@pytest.mark.parametrize("count", [0, 100, 250])
+async def test_family_has_one_head_and_all_samples(count: int) -> None:
+    samples = [({"n": str(n)}, 3.0) for n in range(count)]
+
+    text = await exposition([Metric("m_total", "counter", "H.", samples)])
+
+    assert text.decode().splitlines() == [
+        "# HELP m_total H.",
+        "# TYPE m_total counter",
+        *(f'm_total{{n="{n}"}} 3.0' for n in range(count)),
+    ]
 
 
 async def test_latencies_are_a_cumulative_histogram() -> None:

@@ -40,7 +40,9 @@ async def watching(
 
 
 async def has_streams(rest: RestHarness, count: int) -> bool:
-    return f"\nwaypost_http_streams {count}\n" in (await rest.request("GET", "/metrics", 200)).text
+    return (
+        f"\nwaypost_http_streams {count}.0\n" in (await rest.request("GET", "/metrics", 200)).text
+    )
 
 
 async def _events(response: httpx2.Response) -> AsyncIterator[Event]:

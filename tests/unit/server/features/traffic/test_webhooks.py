@@ -341,6 +341,7 @@ async def test_metrics_and_problems_show_only_visible_rollouts(secured: LocalSer
     assert (await wait_until(problem)).startswith("The rollout of web 2 is paused.")
     found, labels = await metrics(secured, headers=reader), 'service="web",version="2"'
     assert "mail" not in str(found)
-    assert found[f'problem{{{labels},kind="RolloutPaused"}}'] == 1
-    assert [found[f'state{{{labels},state="{each}"}}'] for each in ("running", "paused")] == [0, 1]
+    assert found[f'problem{{kind="RolloutPaused",{labels}}}'] == 1
+    for state, value in {"running": 0, "paused": 1}.items():
+        assert found[f'state{{service="web",state="{state}",version="2"}}'] == value
     assert [found[f"{each}{{{labels}}}"] for each in ("step", "share_ratio")] == [1, 0.1]
