@@ -16,7 +16,7 @@ from simulator.plan import MS
 from simulator.process import Process
 from simulator.violation import Violation
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher
+from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, WatchOptions
 
 WATCHERS_EVERY: Final = 40 * MS
 """Interval between watcher actions.
@@ -68,7 +68,7 @@ class SimulatedWatcher:
         if self._revision > process.catalog.revision:
             self._marks.hit("watch ahead of its node")
         watcher = process.watches.begin(
-            self._service, self, self._revision, confirms=False, may_be_ahead=True
+            self._service, self, self._revision, WatchOptions(confirms=False, may_be_ahead=True)
         )
         self._watch = process, watcher
 

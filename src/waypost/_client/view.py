@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from waypost._protocol.unconfirmed import is_awaited
-from waypost.model import Change, InstanceId, Record, Revision, ServiceName, Source
+from waypost.model import Change, ChangeKind, InstanceId, Record, Revision, ServiceName, Source
 
 Key = tuple[ServiceName, InstanceId]
 
@@ -105,10 +105,12 @@ class View:
                     reported.append(change)
                 continue
             self.records[key] = change.record
-            kind = "up" if before is None else "changed"
+            kind: ChangeKind = "up" if before is None else "changed"
             if was_held and before is not None and _is_same(before, change.record):
                 continue
-            reported.append(change if change.kind == kind else _retold(change, kind))
+            reported.append(
+                change if change.kind == kind else msgspec.structs.replace(change, kind=kind)
+            )
         self.revision = max(self.revision, revision)
         self.source = "follower"
         return reported
@@ -185,10 +187,6 @@ def _is_same(a: Record, b: Record) -> bool:
         and a.suspect == b.suspect
         and a.silence == b.silence
     )
-
-
-def _retold(change: Change, kind: str) -> Change:
-    return msgspec.structs.replace(change, kind="up" if kind == "up" else "changed")
 
 
 def _key(record: Record) -> Key:

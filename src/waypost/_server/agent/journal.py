@@ -36,6 +36,7 @@ from waypost._server.api.consul.bodies import (
 from waypost._server.api.consul.catalog_view import MAINTENANCE
 from waypost._server.api.consul.names import qualified_id
 from waypost._server.api.consul.query import ConsulQuery
+from waypost._server.indexes import discard_from
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import SharedLimit, describe, in_turns, is_address, tenant_of
 from waypost.errors import CorruptData, Overloaded
@@ -267,13 +268,10 @@ class Journal:
         entry.is_pending, token = is_pending, entry.request.token
         if self._entries.get(entry.key) is not entry:
             return
-        pending = self._pending.setdefault(token, {})
         if is_pending:
-            pending[entry.key] = entry
+            self._pending.setdefault(token, {})[entry.key] = entry
         else:
-            pending.pop(entry.key, None)
-        if not pending:
-            del self._pending[token]
+            discard_from(self._pending, token, entry.key)
 
     def _assign(self, entry: Entry, account: str) -> None:
         """Count an entry toward the account of its confirmed token, if that account has room."""
@@ -318,10 +316,8 @@ class Journal:
     def drop(self, entry: Entry) -> None:
         if self._entries.get(entry.key) is entry:
             self._set_pending(entry, False)
-            subject = entry.kind, entry.id
-            del self._entries[entry.key], self._by_subject[subject][entry.request.token]
-            if not self._by_subject[subject]:
-                del self._by_subject[subject]
+            del self._entries[entry.key]
+            discard_from(self._by_subject, (entry.kind, entry.id), entry.request.token)
             self._sizes.add(entry.account, -entry.size)
             self._is_saved &= entry.kind == "status"
 

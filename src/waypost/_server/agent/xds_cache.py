@@ -28,6 +28,7 @@ from waypost._server.api.xds.server import SERVICE
 from waypost._server.api.xds.stream import Response
 from waypost._server.api.xds.tunnel import Opening, Status, Tunnel
 from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
+from waypost._server.indexes import add_count
 from waypost._server.runtime.chunking import cooperatively
 
 RESOURCES_MAX: Final = 4 + 2 * LANES_PER_SERVICE_MAX
@@ -78,9 +79,7 @@ class XdsCache:
     def unfollow(self, followed: set[Key]) -> None:
         """Record that a stream has ended."""
         for key in followed:
-            self._followed[key] -= 1
-            if not self._followed[key]:
-                del self._followed[key]
+            add_count(self._followed, key, -1)
 
     async def find(
         self, token: str, namespace: str, kind: Kind, names: Iterable[str]

@@ -31,6 +31,7 @@ import msgspec
 
 from waypost._protocol.commands import ActFor, Command, LogBatch, Origin, Outcome, Refused
 from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
+from waypost._server.indexes import add_count
 from waypost._server.tenants import tenant_of
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
@@ -286,9 +287,7 @@ class Origins:
         (count, packed), identity = self._bulk.pop(write), _identity_of(write[0])
         self._bulk_count -= count + _BULK_WRITE
         self._bulk_size -= len(packed) + _BULK_WRITE_BYTES
-        self._bulk_bytes[identity] -= len(packed) + _BULK_WRITE_BYTES
-        if not self._bulk_bytes[identity]:
-            del self._bulk_bytes[identity]
+        add_count(self._bulk_bytes, identity, -(len(packed) + _BULK_WRITE_BYTES))
 
     def _trim(self) -> None:
         while self._bulk_count > self._bulk_max or self._bulk_size > BULK_BYTES_MAX:

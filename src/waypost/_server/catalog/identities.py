@@ -196,7 +196,6 @@ def remove_identity(catalog: Catalog, name: str) -> int:
     if (rule := table.rules.get(rule_name_of(name))) is not None:
         table.rules[rule.name] = replace(rule, serial=catalog.next_serial())
     catalog.origins.drop_outcomes({name})
-    catalog.applied.has_revocation = True
     before = catalog.services.instance_count
     end_resources(catalog, name, catalog.owners.resources_of(name))
     return before - catalog.services.instance_count

@@ -324,9 +324,9 @@ def _find(
     """Look up the instance that a command targets, and check the incarnation if one is given."""
     name, instance_id, incarnation = command.service, command.id, command.incarnation
     service = catalog.services.by_name.get(name)
-    record = None if service is None else service.get(instance_id)
     if service is None:
         return unknown_service(name)
+    record = service.get(instance_id)
     if record is None:
         return Refused(
             UnknownInstance.code,

@@ -546,12 +546,9 @@ def _check_frames(
         for key, each in instances.items()
     )
     yield from map(_Checked, _batches(checked, _CHECKED_PER_FRAME))
-    for of_nodes in _batches(node_checks.items(), _CHECKED_PER_FRAME):
-        yield _NodeChecks(of_nodes)
-    for entries in _batches(nodes.values(), _CHECKED_PER_FRAME):
-        yield _Nodes(entries)
-    for rows in _batches(revisions.items(), _CHECKED_PER_FRAME):
-        yield _CheckRevisions(rows)
+    yield from map(_NodeChecks, _batches(node_checks.items(), _CHECKED_PER_FRAME))
+    yield from map(_Nodes, _batches(nodes.values(), _CHECKED_PER_FRAME))
+    yield from map(_CheckRevisions, _batches(revisions.items(), _CHECKED_PER_FRAME))
 
 
 def _batches(rows: Iterable[object], count: int = _ROWS_PER_FRAME) -> Iterator[Any]:

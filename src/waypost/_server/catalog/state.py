@@ -99,8 +99,6 @@ class Applied(msgspec.Struct):
     """The entries that a configuration changed, each with its author, source and new value."""
     has_new_access: bool = False
     """Whether the identities, the security mode or the trusted nodes changed."""
-    has_revocation: bool = False
-    """Whether an identity was revoked or a trust rule was removed."""
 
     def touch(self) -> Touched:
         """Return ``touched``, creating it on first use."""

@@ -114,7 +114,6 @@ def remove_rule(catalog: Catalog, name: str) -> None:
     del catalog.identities.rules[name]
     for identity in _identities_of(catalog, name):
         catalog.identities.put(_revoked(catalog, identity))
-    catalog.applied.has_revocation = True
 
 
 def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
@@ -128,7 +127,6 @@ def purge_revoked(catalog: Catalog, _: PurgeRevoked) -> Outcome:
         )
         resources = list(islice(ordered, room))
         end_resources(catalog, name, resources)
-        catalog.applied.has_revocation = True
         if len(resources) == len(owned):
             table.drop(name)
             purged.add(name)

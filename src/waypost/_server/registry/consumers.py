@@ -13,6 +13,7 @@ import msgspec
 
 from waypost._balance.explanation import Choice
 from waypost._protocol.diagnostics import TrafficFigures
+from waypost._server.indexes import discard_from
 from waypost._server.tenants import SharedLimit
 from waypost.errors import Invalid
 from waypost.model import ServiceName
@@ -108,9 +109,7 @@ class Consumers:
         self.by_service.setdefault(service, {})[consumer] = None
 
     def remove(self, service: ServiceName, consumer: Consumer) -> None:
-        del self.by_service[service][consumer]
-        if not self.by_service[service]:
-            del self.by_service[service]
+        discard_from(self.by_service, service, consumer)
 
     def dependencies(self) -> list[Dependency]:
         counts = Counter(

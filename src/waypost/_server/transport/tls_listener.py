@@ -18,6 +18,7 @@ from collections.abc import Callable, Hashable
 from typing import Final, Literal
 
 from waypost._protocol.ip import is_loopback
+from waypost._server.indexes import add_count
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import RESERVE_SHARE, files_max
 
@@ -233,9 +234,7 @@ class TlsListener:
 
     def _forget(self, task: "asyncio.Task[None]") -> None:
         if (network := self._beginning.pop(task, None)) is not None:
-            self._by_network[network] -= 1
-            if not self._by_network[network]:
-                del self._by_network[network]
+            add_count(self._by_network, network, -1)
 
     async def _begin(self, client: socket.socket, network: str) -> None:
         try:

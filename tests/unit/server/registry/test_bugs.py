@@ -14,6 +14,7 @@ from waypost._server.catalog.failed_entry import FailedEntry, names_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig
+from waypost._server.registry.reads.watches import WatchOptions
 from waypost.errors import TimedOut, Unavailable
 from waypost.model import Instance
 
@@ -28,7 +29,9 @@ async def test_failed_observers_are_reported_and_brought_up_to_date(is_internal:
         node.observers.on_applied.append(bug)
         node.observers.on_services_changed.append(listener)
         for reader in (broken, healthy):
-            node.observers.watches.begin("pay", reader, 0, confirms=False, is_internal=is_internal)
+            node.observers.watches.begin(
+                "pay", reader, 0, WatchOptions(confirms=False, is_internal=is_internal)
+            )
 
         await server.register("pay", "1", host="127.0.0.1")
 

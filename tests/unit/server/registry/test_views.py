@@ -68,7 +68,6 @@ def watched(view: ReadView, service: str, only: tuple[str, ...] = ()) -> list[ob
 
 
 REFUSED: dict[str, Callable[[ReadView], object]] = {
-    "select": lambda v: v.select(SECRET, PLAIN_QUERY),
     "summary": lambda v: v.summary(SECRET),
     "select_rows": lambda v: v.select_rows(SECRET, PLAIN_QUERY),
     "summarize": lambda v: v.summarize(SECRET),

@@ -14,7 +14,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.reads.watches import ALL, Watcher, Watches
+from waypost._server.registry.reads.watches import ALL, Watcher, Watches, WatchOptions
 from waypost._server.runtime.chunking import at_once
 from waypost.model import Instance
 
@@ -48,7 +48,7 @@ def test_watch_begins_with_a_snapshot() -> None:
     harness, reader = WatchHarness(), Reader()
     harness.apply(register("orders", 1), register("orders", 2))
 
-    harness.watches.begin("orders", reader, 0, confirms=True)
+    harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
 
     assert reader.view == harness.state("orders")
     assert reader.revisions == [1]
@@ -59,7 +59,7 @@ def test_resumed_watch_gets_only_the_missed_changes() -> None:
     harness.apply(register("orders", 1))
     harness.apply(register("orders", 2))
 
-    harness.watches.begin("orders", reader, 1, confirms=True)
+    harness.watches.begin("orders", reader, 1, WatchOptions(confirms=True))
 
     assert reader.view == {("orders", "i-2"): "1"}
     assert reader.revisions == [2]
@@ -70,7 +70,7 @@ def test_watch_from_a_compacted_revision_gets_a_snapshot() -> None:
     for n in range(5):
         harness.apply(register("orders", n))
 
-    harness.watches.begin("orders", reader, 1, confirms=True)
+    harness.watches.begin("orders", reader, 1, WatchOptions(confirms=True))
 
     assert reader.view == harness.state("orders")
 
@@ -79,7 +79,7 @@ def test_watch_from_a_future_revision_gets_a_snapshot() -> None:
     harness, reader = WatchHarness(), Reader()
     harness.apply(register("orders", 1))
 
-    harness.watches.begin("orders", reader, 999, confirms=True)
+    harness.watches.begin("orders", reader, 999, WatchOptions(confirms=True))
 
     assert reader.view == harness.state("orders")
     assert reader.revisions == [1]
@@ -87,7 +87,7 @@ def test_watch_from_a_future_revision_gets_a_snapshot() -> None:
 
 def test_watcher_is_not_notified_of_other_services() -> None:
     harness, reader = WatchHarness(), Reader()
-    harness.watches.begin("orders", reader, 0, confirms=True)
+    harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
 
     harness.apply(register("billing", 1))
 
@@ -96,7 +96,7 @@ def test_watcher_is_not_notified_of_other_services() -> None:
 
 def test_watch_of_all_services_gets_every_change() -> None:
     harness, reader = WatchHarness(), Reader()
-    harness.watches.begin(ALL, reader, 0, confirms=True)
+    harness.watches.begin(ALL, reader, 0, WatchOptions(confirms=True))
 
     harness.apply(register("orders", 1), register("billing", 1))
 
@@ -105,7 +105,7 @@ def test_watch_of_all_services_gets_every_change() -> None:
 
 def test_slow_reader_gets_one_update_when_it_catches_up() -> None:
     harness, reader = WatchHarness(), Reader()
-    watcher = harness.watches.begin("orders", reader, 0, confirms=True)
+    watcher = harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
     reader.is_slow = True
     for version in range(100):
         harness.apply(register("orders", 1, str(version)))
@@ -142,7 +142,9 @@ def test_reader_that_catches_up_always_has_the_current_state(
             harness.apply(Deregister(str(which), f"i-{how}"))
         elif step == "begin":
             reader = Reader()
-            watching.append((harness.watches.begin(str(which), reader, 0, confirms=True), reader))
+            watching.append(
+                (harness.watches.begin(str(which), reader, 0, WatchOptions(confirms=True)), reader)
+            )
         elif watching:
             watcher, reader = watching[int(str(which)) % len(watching)]
             reader.is_slow = bool(how)
@@ -159,8 +161,8 @@ def test_reader_that_catches_up_always_has_the_current_state(
 async def test_drain_waits_until_every_watcher_has_confirmed() -> None:
     harness, reader = WatchHarness(), Reader()
     harness.apply(register("orders", 1))
-    first = harness.watches.begin("orders", reader, 0, confirms=True)
-    second = harness.watches.begin(ALL, reader, 0, confirms=True)
+    first = harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
+    second = harness.watches.begin(ALL, reader, 0, WatchOptions(confirms=True))
     harness.apply(register("orders", 1, "2"))
 
     drain = asyncio.ensure_future(harness.watches.all_seen("orders", 2, 10))
@@ -175,7 +177,7 @@ async def test_drain_waits_until_every_watcher_has_confirmed() -> None:
 
 async def test_drain_counts_unconfirmed_watchers_at_its_deadline() -> None:
     harness, reader = WatchHarness(), Reader()
-    harness.watches.begin("orders", reader, 0, confirms=True)
+    harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
     harness.apply(register("orders", 1))
 
     assert await harness.watches.all_seen("orders", 1, 0.01) == (1, 1)
@@ -184,7 +186,7 @@ async def test_drain_counts_unconfirmed_watchers_at_its_deadline() -> None:
 async def test_slow_watcher_is_asked_once_it_has_been_sent_the_drain() -> None:
     harness, reader, requests = WatchHarness(), Reader(), list[int]()
     watcher = harness.watches.begin(
-        "orders", reader, 0, confirms=True, send_request=requests.append
+        "orders", reader, 0, WatchOptions(confirms=True, send_request=requests.append)
     )
     harness.apply(register("orders", 1))
     reader.is_slow = True
@@ -206,7 +208,7 @@ async def test_slow_watcher_is_asked_once_it_has_been_sent_the_drain() -> None:
 
 async def test_drain_stops_waiting_for_an_ended_watch() -> None:
     harness, reader = WatchHarness(), Reader()
-    watcher = harness.watches.begin("orders", reader, 0, confirms=True)
+    watcher = harness.watches.begin("orders", reader, 0, WatchOptions(confirms=True))
     harness.apply(register("orders", 1))
     drain = asyncio.ensure_future(harness.watches.all_seen("orders", 1, 10))
     await asyncio.sleep(0)
@@ -220,7 +222,7 @@ async def test_future_revision_does_not_count_as_a_confirmation() -> None:
     harness, reader = WatchHarness(), Reader()
     harness.apply(register("orders", 1))
 
-    harness.watches.begin("orders", reader, 1_000, confirms=True)
+    harness.watches.begin("orders", reader, 1000, WatchOptions(confirms=True))
     harness.apply(register("orders", 1, "2"))
 
     assert reader.revisions == [1, 2]
@@ -229,7 +231,7 @@ async def test_future_revision_does_not_count_as_a_confirmation() -> None:
 
 async def test_delivery_counts_for_a_reader_that_never_confirms() -> None:
     harness, reader = WatchHarness(), Reader()
-    watcher = harness.watches.begin("orders", reader, 0, confirms=False)
+    watcher = harness.watches.begin("orders", reader, 0, WatchOptions(confirms=False))
     reader.is_slow = True
     harness.apply(register("orders", 1))
     drain = asyncio.ensure_future(harness.watches.all_seen("orders", 1, 10))
@@ -247,7 +249,7 @@ def test_watch_of_an_unchanged_service_resumes_after_compaction() -> None:
     for n in range(10):
         harness.apply(register("busy", 1, str(n)))
 
-    harness.watches.begin("quiet", reader, 1, confirms=True)
+    harness.watches.begin("quiet", reader, 1, WatchOptions(confirms=True))
 
     assert reader.notifications == 0
     assert reader.revisions == [11]
@@ -256,7 +258,9 @@ def test_watch_of_an_unchanged_service_resumes_after_compaction() -> None:
 async def test_watch_ahead_of_the_node_gets_only_newer_changes() -> None:
     harness, reader = WatchHarness(), Reader()
     harness.apply(register("orders", 1))
-    watcher = harness.watches.begin("orders", reader, 3, confirms=True, may_be_ahead=True)
+    watcher = harness.watches.begin(
+        "orders", reader, 3, WatchOptions(confirms=True, may_be_ahead=True)
+    )
     assert reader.revisions == [3], "a bookmark must confirm the watch"
 
     for version in ("2", "3", "4"):
@@ -270,7 +274,9 @@ async def test_watch_ahead_of_the_node_gets_only_newer_changes() -> None:
 async def test_watch_ahead_of_the_node_never_moves_backward() -> None:
     harness, reader = WatchHarness(), Reader()
     harness.apply(register("orders", 1))
-    watcher = harness.watches.begin("orders", reader, 3, confirms=True, may_be_ahead=True)
+    watcher = harness.watches.begin(
+        "orders", reader, 3, WatchOptions(confirms=True, may_be_ahead=True)
+    )
 
     harness.watches.bookmark()
     reader.is_slow = True
@@ -299,7 +305,7 @@ def test_split_fan_out_delivers_every_change_once_and_in_order(actions: list[str
             harness.apply(Register(Instance("a", f"i{number}", "127.0.0.1", 80)))
         elif action == "watch":
             readers.append(Reader())
-            harness.watches.begin("a", readers[-1], 0, confirms=False)
+            harness.watches.begin("a", readers[-1], 0, WatchOptions(confirms=False))
         elif action == "bookmark":
             harness.watches.bookmark()
         elif rounds:
@@ -329,7 +335,7 @@ def test_long_history_is_sent_in_steps(service: str) -> None:
     harness.watches = Watches(harness.catalog, rounds.append)
     since = changed_often(harness, 6_000, 6_000)
 
-    harness.watches.begin(service, reader, since, confirms=True)
+    harness.watches.begin(service, reader, since, WatchOptions(confirms=True))
     assert 0 < len(reader.view) < 3_000
     harness.apply(register("orders", 0, "meanwhile"))
     while rounds:
@@ -345,7 +351,7 @@ def test_long_history_of_a_small_service_is_replaced_by_a_snapshot() -> None:
     harness.apply(register("orders", 10))
     since = changed_often(harness, 10, 6_000)
 
-    harness.watches.begin("orders", reader, since, confirms=True)
+    harness.watches.begin("orders", reader, since, WatchOptions(confirms=True))
 
     assert reader.view == harness.state("orders")
     assert reader.notifications == 1
@@ -355,7 +361,9 @@ def test_long_history_of_a_small_service_is_replaced_by_a_snapshot() -> None:
 def test_rule_change_reaches_only_the_watchers_of_its_service(way: str) -> None:
     harness, readers = WatchHarness(), {name: Reader() for name in ("orders", "pay", ALL)}
     harness.apply(register("orders", 1), register("pay", 1))
-    watchers = [harness.watches.begin(*each, 0, confirms=False) for each in readers.items()]
+    watchers = [
+        harness.watches.begin(*each, 0, WatchOptions(confirms=False)) for each in readers.items()
+    ]
     command = SetRouting("orders", RoutingRule({"1": 100.0}))
 
     if way == "restored":

@@ -35,6 +35,7 @@ from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.events import UserEvent
+from waypost._server.indexes import discard_from
 from waypost._server.registry.auth.principals import current_account
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
@@ -212,10 +213,7 @@ class ServiceTopics:
         self._wakes.setdefault(name, {})[wake] = None
 
         def unwatch() -> None:
-            wakes = self._wakes[name]
-            del wakes[wake]
-            if not wakes:
-                del self._wakes[name]
+            discard_from(self._wakes, name, wake)
             if not self._wakes and self._stop is not None:
                 self._stop()
                 self._stop = None

@@ -9,6 +9,8 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
+from waypost._server.indexes import discard_from
+
 _T = TypeVar("_T")
 
 
@@ -39,9 +41,7 @@ class EvictionOrder(Generic[_T]):
 
     def discard(self, item: _T) -> None:
         if (key := self._keys.pop(item, None)) is not None:
-            del self._groups[key][item]
-            if not self._groups[key]:
-                del self._groups[key]
+            discard_from(self._groups, key, item)
 
     def pop(self, key: Hashable = None) -> _T:
         """Remove and return the oldest item of a group, by default of the largest group."""

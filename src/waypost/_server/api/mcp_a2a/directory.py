@@ -23,6 +23,7 @@ from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, Listing
 from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
+from waypost._server.indexes import discard_from
 from waypost._server.registry.namespaces import is_listed
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
@@ -213,9 +214,8 @@ class Directory:
 
     def _discard(self, key: ListingKey) -> None:
         self._deleted.pop(key, None)
-        del self._by_name[key[:2]][key], self._by_service[key.service][key]
-        if not self._by_name[key[:2]]:
-            del self._by_name[key[:2]]
+        discard_from(self._by_name, key[:2], key)
+        del self._by_service[key.service][key]
         if not self._by_service[key.service]:
             del self._by_service[key.service]
             self._compared.pop(key.service, None)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, agent_session, worst
 from waypost._server.catalog.overlay import overlay
+from waypost._server.indexes import discard_from
 from waypost.model import Health, InstanceKey, Revision, ServiceName, Silence
 
 States = tuple[CheckState, ...]
@@ -165,9 +166,7 @@ class CheckTable:
             self.versions.pop(before.node, None)
             self.count -= len(before.checks)
             for place in _places(before):
-                del self._owners[place][key]
-                if not self._owners[place]:
-                    del self._owners[place]
+                discard_from(self._owners, place, key)
         if checked is not None:
             self.versions.pop(checked.node, None)
             self.instances[key] = checked

@@ -26,6 +26,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._server.indexes import discard_from
 from waypost.model import Revision
 
 PAIR_BYTES: Final = 256
@@ -249,10 +250,7 @@ class KeyTable:
         self.size -= _size(pair)
         del self._by_key[pair.key]
         if pair.holder:
-            keys = self._held[pair.holder]
-            del keys[pair.key]
-            if not keys:
-                del self._held[pair.holder]
+            discard_from(self._held, pair.holder, pair.key)
 
     def _add_tombstone(self, key: str, revision: Revision) -> None:
         if self._tombstones.pop(key, None) is None:

@@ -6,6 +6,7 @@ import msgspec
 
 from waypost._protocol.commands import OpenLockSession
 from waypost._protocol.health_checks import ALIVE, NodeName
+from waypost._server.indexes import discard_from
 from waypost.model import Revision, ServiceName
 
 _BOUND: Final = "\0"
@@ -66,11 +67,7 @@ class LockSessionTable:
 
     def remove(self, lock_session: LockSession) -> None:
         del self._by_id[lock_session.id]
-        if depends_on(lock_session):
-            of_node = self.dependent[lock_session.node]
-            del of_node[lock_session.id]
-            if not of_node:
-                del self.dependent[lock_session.node]
+        discard_from(self.dependent, lock_session.node, lock_session.id)
 
     def hold_back(self, key: str, until_ms: int, now_ms: int) -> None:
         """Prevent a key from being acquired until ``until_ms``."""

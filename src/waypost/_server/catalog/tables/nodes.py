@@ -7,6 +7,7 @@ import msgspec
 
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._server.catalog.overlay import overlay
+from waypost._server.indexes import discard_from
 from waypost.model import InstanceId, InstanceKey, Revision, ServiceName
 
 ARRIVALS_MAX: Final = 16
@@ -46,7 +47,7 @@ class NodeTable:
         """The revision of the latest change to any node entry, including removals."""
         self.arrivals: dict[NodeName, Arrivals] = {}
         self._on: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
-        self._by_id: dict[str, set[NodeName]] = {}
+        self._by_id: dict[str, dict[NodeName, None]] = {}
         self._capitalised: dict[NodeName, dict[NodeName, None]] = {}
         """An index for case-insensitive lookups, from a lowercase name to its mixed-case spellings.
         """
@@ -54,16 +55,14 @@ class NodeTable:
     def set_entry(self, name: NodeName, entry: NodeEntry | None) -> None:
         """Store a node's entry, or remove it if ``entry`` is None."""
         before = self.entries.get(name)
-        if before is not None and (names := self._by_id.get(before.id)):
-            names.discard(name)
-            if not names:
-                del self._by_id[before.id]
+        if before is not None:
+            discard_from(self._by_id, before.id, name)
         if entry is None:
             del self.entries[name]
         else:
             self.entries[name] = entry
             if entry.id:
-                self._by_id.setdefault(entry.id, set()).add(name)
+                self._by_id.setdefault(entry.id, {})[name] = None
         self.note_name(name)
 
     def with_node_id(self, node_id: str) -> list[NodeName]:
@@ -125,9 +124,7 @@ class NodeTable:
         if folded != name:
             self._capitalised.setdefault(folded, {})[name] = None
             if name not in self.entries and name not in self._on:
-                del self._capitalised[folded][name]
-                if not self._capitalised[folded]:
-                    del self._capitalised[folded]
+                discard_from(self._capitalised, folded, name)
 
     def overlaid(self) -> "NodeTable":
         copy = NodeTable()

@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 from typing import Final, cast
 
+from waypost._server.indexes import discard_from
 from waypost._server.registry.auth.limits import FILES, UNFINISHED, WATCHED, Ledger, Limits, Usage
 from waypost._server.registry.auth.unread import UnreadResponses
 from waypost._server.tenants import account_at, is_address, tenant_of
@@ -101,10 +102,7 @@ class Holder(ABC):
     def _give_back(self, usage: Usage, what: str, count: int) -> None:
         """Release all that this connection holds of a resource."""
         usage.give_back(what, count)
-        if holders := self._holdings.displaceable.get((usage.account, what)):
-            del holders[self]
-            if not holders:
-                del self._holdings.displaceable[usage.account, what]
+        discard_from(self._holdings.displaceable, (usage.account, what), self)
 
     def _move_held(self, usage: Usage | None) -> None:
         """Count the held bytes toward another usage, because the client has authenticated."""

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from waypost._server.catalog.state import Touched
+from waypost._server.indexes import add_count, discard_from
 
 Wake = Callable[[], None]
 _LOCK_SESSIONS: Final = "lock sessions"
@@ -87,20 +88,9 @@ class KeyWaits:
         if prefix in self._by_prefix:
             remove()
             if prefix not in self._by_prefix:
-                self._lengths[len(prefix)] -= 1
-                if not self._lengths[len(prefix)]:
-                    del self._lengths[len(prefix)]
+                add_count(self._lengths, len(prefix), -1)
 
 
 def _added(waiting: dict[str, dict[Wake, None]], key: str, wake: Wake) -> Callable[[], None]:
     waiting.setdefault(key, {})[wake] = None
-    return partial(_remove, waiting, key, wake)
-
-
-def _remove(waiting: dict[str, dict[Wake, None]], key: str, wake: Wake) -> None:
-    """Remove a subscription if it still exists."""
-    wakes = waiting.get(key)
-    if wakes is not None:
-        wakes.pop(wake, None)
-        if not wakes:
-            del waiting[key]
+    return partial(discard_from, waiting, key, wake)

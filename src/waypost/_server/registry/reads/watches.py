@@ -38,6 +38,7 @@ from msgspec.structs import replace
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
+from waypost._server.indexes import discard_from
 from waypost._server.runtime.chunking import Steps, at_once
 from waypost.model import Change, ServiceName, is_lane
 
@@ -253,29 +254,14 @@ class Watches:
     def __len__(self) -> int:
         return sum(map(len, (*self._by_service.values(), *self._internal.values())))
 
-    def begin(
-        self,
-        service: str,
-        reader: Reader,
-        since: int,
-        *,
-        confirms: bool,
-        send_request: Callable[[int], None] | None = None,
-        may_be_ahead: bool = False,
-        sees_by: bool = False,
-        only: Collection[str] = (),
-        is_internal: bool = False,
-    ) -> Watcher:
-        """Start a watch, bring its reader up to date, and then send the reader each change.
-
-        Set ``may_be_ahead`` if ``since`` may come from another node of the same cluster.
-        """
-        watcher = Watcher(service, reader, confirms=confirms, sees_by=sees_by)
-        watcher.only, watcher.send_request, watcher.is_active = only, send_request, not is_internal
-        (self._internal if is_internal else self._by_service).setdefault(service, {})[watcher] = (
-            None
-        )
-        if since > self._catalog.revision and may_be_ahead:
+    def begin(self, service: str, reader: Reader, since: int, options: WatchOptions) -> Watcher:
+        """Start a watch, bring its reader up to date, and then send the reader each change."""
+        watcher = Watcher(service, reader, confirms=options.confirms, sees_by=options.sees_by)
+        watcher.only, watcher.is_active = options.only, not options.is_internal
+        watcher.send_request = send_request = options.send_request
+        by_service = self._by_service if watcher.is_active else self._internal
+        by_service.setdefault(service, {})[watcher] = None
+        if since > self._catalog.revision and options.may_be_ahead:
             watcher.sent = since
             reader.send_bookmark(since)
         elif 0 < since <= self._catalog.revision:
@@ -338,11 +324,8 @@ class Watches:
         """Stop a watch. Calling this again has no effect."""
         self._suspended.pop(watcher, None)
         by_service = self._by_service if watcher.is_active else self._internal
-        watchers, watcher.is_active = by_service.get(watcher.service), False
-        if watchers is not None:
-            watchers.pop(watcher, None)
-            if not watchers:
-                del by_service[watcher.service]
+        watcher.is_active = False
+        discard_from(by_service, watcher.service, watcher)
         if not (watcher.is_dropped or watcher.is_lagging):
             for barrier in self._barriers:
                 barrier.waiting.discard(watcher)

@@ -12,7 +12,7 @@ handshakes. A leader without a quorum cannot commit any expirations.
 
 import heapq
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from waypost._protocol.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
@@ -52,20 +52,13 @@ in small groups could keep the dead providers of other clients registered for te
 """
 
 
-class NodeSessions:
+class NodeSessions(NamedTuple):
     """Callbacks that look up each node's sessions and the time of its last message."""
 
-    def __init__(
-        self,
-        names: Callable[[], Iterable[str]],
-        sessions_of: Callable[[str], Iterable[Session]],
-        count_of: Callable[[str], int],
-        last_contact_ns: Callable[[str], int],
-    ) -> None:
-        self.names = names
-        self.sessions_of = sessions_of
-        self.count_of = count_of
-        self.last_contact_ns = last_contact_ns
+    names: Callable[[], Iterable[str]]
+    sessions_of: Callable[[str], Iterable[Session]]
+    count_of: Callable[[str], int]
+    last_contact_ns: Callable[[str], int]
 
 
 class _Lost:

@@ -20,7 +20,7 @@ from waypost._server.registry.restores import Restore
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.interface import Location, ReadView
 from waypost._server.registry.writes.admission import Kind
-from waypost.model import Query, Record, Revision, ServiceName, Source
+from waypost.model import Query, Revision, ServiceName, Source
 
 
 def view_for(whole: ReadView, principal: Principal | None) -> ReadView:
@@ -51,10 +51,6 @@ class FilteredView(ReadView):
                 self._whole, self._principal.identity, self._principal.needs
             )
         return self._catalog
-
-    def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
-        self.catalog.require(service)
-        return self._whole.select(service, query)
 
     def summary(self, service: ServiceName) -> ServiceSummary:
         self.catalog.require(service)

@@ -152,10 +152,6 @@ class ReadView(ABC):
         """The current catalog, which may be replaced during an ``await``. Do not cache it."""
 
     @abstractmethod
-    def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
-        """Return whether a service exists, and the service's matching records ordered by id."""
-
-    @abstractmethod
     def summary(self, service: ServiceName) -> ServiceSummary:
         """Return the summary of a known service."""
 

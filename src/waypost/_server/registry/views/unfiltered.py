@@ -19,7 +19,7 @@ from waypost._server.registry.sites.site import Site
 from waypost._server.registry.views.interface import Location, ReadView
 from waypost._server.registry.writes.admission import Kind
 from waypost.errors import Invalid, TooStale
-from waypost.model import Query, Record, Revision, ServiceName, Source
+from waypost.model import Query, Revision, ServiceName, Source
 
 
 class LocalView(ReadView):
@@ -89,9 +89,6 @@ class LocalView(ReadView):
     def catalog(self) -> CatalogReader:
         return self._node.catalog
 
-    def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
-        return self._responses.select(service, query)
-
     def summary(self, service: ServiceName) -> wire.ServiceSummary:
         return self._responses.summary(service)
 
@@ -119,21 +116,8 @@ class LocalView(ReadView):
         self._rollback.note_client_revision(since)
         # If the client's cache contains instances from remote sites, start from revision 0. That
         # forces a full snapshot, which is the only way to remove those instances from the cache.
-        return self._begin(service, reader, 0 if options.holds_other_sites else since, options)
-
-    def _begin(
-        self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
-    ) -> Watcher:
         return self._watches.begin(
-            service,
-            reader,
-            since,
-            confirms=options.confirms,
-            send_request=options.send_request,
-            may_be_ahead=options.may_be_ahead,
-            sees_by=options.sees_by,
-            only=options.only,
-            is_internal=options.is_internal,
+            service, reader, 0 if options.holds_other_sites else since, options
         )
 
     def end_watch(self, watcher: Watcher) -> None:
@@ -286,7 +270,10 @@ class MergedView(LocalView):
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
     ) -> Watcher:
         return self._merged.watches.begin(
-            service, reader, options, lambda merging: self._begin(service, merging, since, options)
+            service,
+            reader,
+            options,
+            lambda merging: self._watches.begin(service, merging, since, options),
         )
 
     def end_watch(self, watcher: Watcher) -> None:
