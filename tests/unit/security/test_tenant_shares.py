@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, subject
 from tests.support.waiting import wait_until
+from tests.unit.server.catalog.feed import Feed
 from waypost._server.api.consul import blocking_queries
 from waypost._server.api.dns.forwarder import AT_ONCE_MAX, Forwarder
-from waypost._server.registry.auth import limits
+from waypost._server.features.access import refused_logins
+from waypost._server.registry.auth import limits, seen_clients
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import UNFINISHED, Ledger, Limits, Usage
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX
@@ -222,3 +224,27 @@ async def test_tenant_has_a_share_of_the_key_value_store(server: LocalServer) ->
 
     assert [each.is_success for each in responses] == [True, False, True]
     assert "The trust rule 'guest' has 44 KiB of keys" in responses[1].text
+
+
+def test_clients_of_one_tenant_hide_none_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(seen_clients, "_RECENT_MAX", 16)
+    clients = seen_clients.SeenClients(Mock(), [], lambda: 1)
+    for name in ("early", *SUBJECTS, "late"):
+        client = Mock()
+        client.principal.identity.configure_mock(name=name, credentials=())
+        clients.remember(client)
+
+    seen = {each.identity for each in clients.select(lambda *_: True)}
+    assert {"early", "late"} < seen
+    assert len(seen) <= 16
+
+
+def test_expired_jwts_of_one_rule_hide_none_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(refused_logins, "IDENTITIES_MAX", 16)
+    node = Mock(clock=lambda: 0, catalog=Feed().catalog)
+    logins = refused_logins.RefusedLogins(Mock(node=node), Mock())
+    for name in ("early@prod", *SUBJECTS, "late@prod"):
+        logins._note(name)
+
+    assert {"early@prod", "late@prod"} < logins._refusals.keys()
+    assert len(logins._refusals) <= 16

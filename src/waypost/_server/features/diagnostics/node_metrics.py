@@ -21,9 +21,9 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.fd_limits import Files
 
 SERVICES_MAX: Final = 500
-"""The maximum number of services for which per-service metrics are exported.
+"""The number of services above which healthy ones get no metrics, to bound label cardinality.
 
-The limit bounds label cardinality. If there are more services, the least healthy ones are exported.
+Alerts depend on the metrics of the others, so one tenant's services must not displace them.
 """
 
 
@@ -87,6 +87,7 @@ def _load_metrics(node: Node, files: Files) -> list[Metric]:
 def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
     worst_first = [each for each in worst_first if each.state != "absent"]
     some = worst_first[:SERVICES_MAX]
+    some += (each for each in worst_first[SERVICES_MAX:] if each.state != "healthy")
     by_health = [
         ({"service": each.service, "health": health}, float(count))
         for each in some

@@ -12,8 +12,9 @@ from weakref import WeakValueDictionary
 from waypost._protocol.identities import ANYONE, DNS, IMPLIED, LOCAL
 from waypost._protocol.ip import is_loopback
 from waypost._server.registry.auth.needs import RESOLVE, Needs
-from waypost._server.registry.auth.principals import LastRequest, Principal
+from waypost._server.registry.auth.principals import LastRequest, Principal, identity_name
 from waypost._server.registry.node import Node
+from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName, namespace_of, qualified
 
 HTTP: Final = "http"
@@ -28,15 +29,18 @@ _BLOCKING_S: Final = 660
 """How long needs last while their identity has a request open. It covers a blocking query."""
 _EXPIRE_EVERY_NS: Final = 5_000_000_000
 """How often old entries are removed. Each removal scans all connections."""
-_RECENT_MAX: Final = 4_096
-"""The maximum number of polling clients, so that a network scan cannot exhaust memory."""
+_RECENT_MAX: Final = 8_192
+"""The maximum number of polling clients, so that a network scan cannot exhaust memory.
+
+Alerts depend on them, so each tenant has a share.
+"""
 _DEPARTED_MAX: Final = 1_024
 """The maximum number of closed connections whose lookups are kept. It limits memory."""
 _SHOWN_MAX: Final = 20
 """The maximum number of clients in a message, which keeps the message readable."""
 
-_Key = tuple[str, str, str, bytes]
-"""The address, protocol, insecure reason and token hash of a polling client."""
+_Key = tuple[str, str, str, str, bytes]
+"""The identity, address, protocol, insecure reason and token hash of a polling client."""
 
 
 class Connection(Protocol):
@@ -70,6 +74,7 @@ class SeenClients:
         """``present`` is a live collection of the open connections."""
         self._node, self._present, self.clock = node, present, clock
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
+        self._shares = SharedLimit(_RECENT_MAX)
         self.departed: dict[str, SeenClient] = {}
         """The native clients that have left most recently, by id. They may use another node now."""
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
@@ -87,15 +92,16 @@ class SeenClients:
         """Record a request of a client that may disconnect until its next one."""
         principal, recent = client.principal, self._recent
         token_hash = b"" if principal is None else principal.sha256
-        key = client.address, client.protocol, client.insecure_reason, token_hash
-        if (known := recent.pop(key, None)) is None:
+        name = identity_name(principal)
+        key = name, client.address, client.protocol, client.insecure_reason, token_hash
+        if (known := recent.get(key)) is None:
             # The first use of a newer token at an address shows that the client has switched.
             for older in () if principal is None else principal.identity.credentials:
                 if older.sha256 == token_hash:
                     break
-                self._drop((*key[:3], older.sha256))
-            if len(recent) >= _RECENT_MAX:
-                self._drop(next(iter(recent)))
+                self._drop((*key[:-1], older.sha256))
+            if not self._shares.take(name):
+                return
         last = known[0] if known else LastRequest()
         last.at_ns, recent[key] = self.clock(), (last, principal)
         if principal is not None:
@@ -135,7 +141,7 @@ class SeenClients:
             and not (c.transport and c.transport.is_closing())
         ] + [
             _seen(principal, address, protocol, reason, "")
-            for (address, protocol, reason, _), (last, principal) in self._recent.items()
+            for (_, address, protocol, reason, _), (last, principal) in self._recent.items()
             if last.at_ns > since_ns and is_wanted(principal, reason, "")
         ]
 
@@ -160,6 +166,7 @@ class SeenClients:
     def _drop(self, key: _Key) -> None:
         if known := self._recent.pop(key, None):
             known[0].at_ns = 0
+            self._shares.add(key[0], -1)
 
     def _collect_dns(self) -> None:
         own = self._node.catalog.identities.by_name.get(DNS, IMPLIED[DNS]).grants.namespace

@@ -16,7 +16,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._protocol.commands import Apply, Deregister, Expire
 from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
 from waypost._protocol.traffic import CallCounts, TrafficReport
-from waypost._server.features.diagnostics import missing
+from waypost._server.features.diagnostics import missing, node_metrics
 from waypost.model import Instance
 
 pytestmark = pytest.mark.virtual_time
@@ -129,3 +129,15 @@ async def test_tenant_adds_few_names_and_sees_only_its_own(tmp_path: Path) -> No
             seen = msgspec.json.encode((await client.status()).problems).decode()
         assert "no instance of ratings, which" in seen
         assert "invented" not in seen
+
+
+async def test_broken_services_displace_no_alert(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_metrics, "SERVICES_MAX", 2)
+    async with running_server() as server:
+        for name in ("a", "b", "orders"):
+            await server.register(name, "1", health="critical")
+        await server.register("web", "1")
+
+        metrics = (await server.request("/metrics")).text
+    assert 'waypost_service_pickable{service="orders"} 0' in metrics
+    assert 'service="web"' not in metrics
