@@ -18,9 +18,11 @@ def page() -> Iterator[str]:
         "[runbook](../how-to/runbook.md) explains each `kind` of `waypost_problems`."
     )
     yield (
-        f"The `waypost_service_` metrics cover the {SERVICES_MAX} least healthy services, and the "
+        "The `waypost_service_` metrics cover every service that is down or degraded, and healthy "
+        f"ones up to a total of {SERVICES_MAX}. The "
         f"`waypost_traffic_` metrics cover up to {EXPORTED_MAX:,} versions. The "
-        f"`waypost_rollout_` metrics cover {SERVICES_MAX} rollouts, the active ones first, and are "
+        f"`waypost_rollout_` metrics cover {SERVICES_MAX} rollouts, the active ones first, and "
+        "all problems. They are "
         "the same on every node, except for the notifications. Each node counts the "
         "traffic of its own clients, so add up the counters of all nodes and "
         "[sources](../explanation/traffic.md)."

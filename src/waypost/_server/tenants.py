@@ -18,9 +18,11 @@ Shares follow the dynamic threshold of Choudhury and Hahne ("Dynamic Queue Lengt
 Shared-Memory Packet Switches", 1998): a party may hold no more than it leaves free. One tenant can
 thus take half of a resource, the next a quarter, and so on, and no number of tenants has to be
 configured. The same rule divides the part of a tenant among its subjects.
+
+``design/threats.md`` says which resources are divided. Diagnostic lists and caches that can be
+rebuilt are not.
 """
 
-import heapq
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Generic, TypeVar
@@ -152,57 +154,10 @@ class SharedLimit:
             del self._accounts[tenant]
             self._by_tenant.pop(tenant, None)
 
-    def largest(self, tenant: str | None = None) -> str:
-        """Return the largest account of a tenant, by default of the largest tenant."""
-        if tenant is None:
-            tenant = max(self._by_tenant, key=self._by_tenant.__getitem__)
+    def largest(self, tenant: str) -> str:
+        """Return the largest account of a tenant."""
         accounts = self._accounts[tenant]
         return max(accounts, key=accounts.__getitem__)
-
-    def largest_first(self) -> Iterator[str]:
-        """Yield the result of ``largest`` repeatedly, while the caller only releases units.
-
-        This is faster if one large entry evicts the entries of thousands of accounts.
-        """
-        heaps: dict[str, list[tuple[int, str]]] = {}
-        while self._by_tenant:
-            tenant = max(self._by_tenant, key=self._by_tenant.__getitem__)
-            accounts = self._accounts[tenant]
-            if (heap := heaps.get(tenant)) is None:
-                heap = heaps[tenant] = [(-held, account) for account, held in accounts.items()]
-                heapq.heapify(heap)
-            while (held := accounts.get(heap[0][1], 0)) != -heap[0][0]:
-                heapq.heapreplace(heap, (-held, heap[0][1]))
-            yield heap[0][1]
-
-
-class CacheShares(Generic[_T]):
-    """The keys of a cache by account, which decide the entry that a full cache evicts."""
-
-    __slots__ = ("_keys", "sizes")
-
-    def __init__(self, capacity: int) -> None:
-        self.sizes = SharedLimit(capacity)
-        self._keys: dict[str, dict[_T, int]] = {}
-        """The size of each entry by account, oldest first."""
-
-    def put(self, account: str, key: _T, size: int = 1) -> None:
-        """Count an entry, and make it the newest of its account."""
-        keys = self._keys.setdefault(account, {})
-        if growth := size - keys.pop(key, 0):
-            self.sizes.add(account, growth)
-        keys[key] = size
-
-    def remove(self, account: str, key: _T) -> None:
-        """Stop counting an entry."""
-        keys = self._keys[account]
-        self.sizes.add(account, -keys.pop(key))
-        if not keys:
-            del self._keys[account]
-
-    def next_to_evict(self) -> _T:
-        """Return the oldest key of the largest account of the largest tenant."""
-        return next(iter(self._keys[self.sizes.largest()]))
 
 
 class FairQueue(Generic[_T]):

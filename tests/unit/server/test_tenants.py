@@ -1,6 +1,6 @@
 """Tests for the division of a resource among tenants and their subjects."""
 
-from waypost._server.tenants import CacheShares, FairQueue, SharedLimit, account_at, in_turns
+from waypost._server.tenants import FairQueue, SharedLimit, account_at, in_turns
 
 
 def fill(limit: SharedLimit, account: str) -> int:
@@ -41,35 +41,11 @@ def test_released_units_are_available_again() -> None:
     assert fill(limit, "web") == 4
 
 
-def test_largest_account_belongs_to_the_largest_tenant() -> None:
+def test_largest_account_is_found_within_a_tenant() -> None:
     limit = SharedLimit(100)
     for account, count in (("web", 5), ("a@guest", 2), ("b@guest", 4)):
         limit.add(account, count)
-    assert limit.largest() == "b@guest"
-
-
-def test_cache_evicts_the_oldest_entry_of_the_largest_tenant() -> None:
-    shares = CacheShares[str](100)
-    shares.put("web", "large", 3)
-    for account, key in (("a@ci", "a"), ("b@ci", "b1"), ("b@ci", "b2"), ("c@ci", "c")):
-        shares.put(account, key)
-    shares.put("b@ci", "b1")
-    assert (shares.next_to_evict(), shares.sizes.total) == ("b2", 7)
-
-    shares.remove("b@ci", "b2")
-    shares.remove("c@ci", "c")
-    assert shares.next_to_evict() == "large"
-
-
-def test_draining_follows_the_largest_account() -> None:
-    limit, order = SharedLimit(100), list[str]()
-    for account, count in (("web", 5), ("a@guest", 3), ("b@guest", 4)):
-        limit.add(account, count)
-    for account in limit.largest_first():
-        order.append(account)
-        limit.add(account, -min(3, limit.held(account)))
-
-    assert order == ["b@guest", "web", "a@guest", "web", "b@guest"]
+    assert limit.largest("@guest") == "b@guest"
 
 
 def test_tenants_take_turns_in_a_queue_and_so_do_their_subjects() -> None:

@@ -14,7 +14,7 @@ from typing import Final
 from waypost._protocol.identities import sha256_of
 from waypost._server.agent.tunnels import NO_TOKEN, Request
 from waypost._server.runtime.slots import Slots
-from waypost._server.tenants import CacheShares, SharedLimit, is_address
+from waypost._server.tenants import SharedLimit, is_address
 from waypost.errors import WaypostError
 
 TOKENS_MAX: Final = 8_192
@@ -37,7 +37,6 @@ class Accounts:
         self._look_up = look_up
         self._default_token = default_token
         self._known: dict[bytes, str] = {}
-        self._shares = CacheShares[bytes](TOKENS_MAX)
         self._unknown: dict[bytes, float] = {}
         """The time until which each unconfirmed token is not looked up again, oldest first."""
         self._lookups: dict[bytes, asyncio.Task[None]] = {}
@@ -54,14 +53,12 @@ class Accounts:
         return b"" if token in ("", NO_TOKEN) else sha256_of(token)
 
     def remember(self, token_hash: bytes, account: str) -> None:
-        """Record a token's identity. If there are too many, forget one of the largest account."""
+        """Record a token's identity. If there are too many, forget the oldest."""
         if not token_hash or not account or is_address(account) or token_hash in self._known:
             return
         self._known[token_hash] = account
-        self._shares.put(account, token_hash)
         if len(self._known) > TOKENS_MAX:
-            evicted = self._shares.next_to_evict()
-            self._shares.remove(self._known.pop(evicted), evicted)
+            del self._known[next(iter(self._known))]
 
     async def confirm(self, request: Request, timeout_s: float) -> None:
         """Look up a request's token if it is new. A lookup continues after the timeout."""

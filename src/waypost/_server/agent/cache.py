@@ -10,7 +10,7 @@ import logging
 import time
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import chain, takewhile
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 from zlib import crc32
@@ -19,7 +19,7 @@ import msgspec
 
 from waypost._server.api.http_server.responses import Headers
 from waypost._server.pki.private_files import replace_private
-from waypost._server.tenants import SharedLimit, is_address
+from waypost._server.tenants import account_at, tenant_of
 
 log = logging.getLogger("waypost.agent")
 
@@ -46,6 +46,7 @@ _FREED_SHARE: Final = 64
 _CHECKSUM_BYTES: Final = 4
 _RANKS: Final = range(4)
 """The values of ``Entry.rank``, in the order of eviction."""
+_WITHOUT_TOKEN: Final = tenant_of(account_at(""))
 
 Key = tuple[bytes, bytes]
 """The owner and the subject of an entry."""
@@ -69,7 +70,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     """The request that refreshes the entry, or b"" if the entry is not refreshed."""
     uses_default_token: bool = False
     is_minor: bool = False
-    """True if the entry is not a lookup. An account loses such entries before its lookups."""
+    """True if the entry is not a lookup. A tenant loses such entries before its lookups."""
     is_disposable: bool = False
     """True if any made-up name yields such a response. These entries are evicted first."""
     is_saved: bool = True
@@ -90,6 +91,10 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     def rank(self) -> int:
         """The position in the order of eviction. DNS is last, as its clients have no tokens."""
         return 0 if self.is_disposable else 1 if self.is_minor else 2 + (self.owner == DNS_OWNER)
+
+    @property
+    def group(self) -> tuple[str, int]:
+        return tenant_of(self.account), self.rank
 
     @property
     def checked_s(self) -> float:
@@ -119,9 +124,9 @@ class Cache:
     """A bounded set of entries.
 
     A full cache first drops the abandoned entries, and the disposable ones of clients without a
-    token. It then drops the least recently used entry of the lowest rank in the largest account of
-    the largest tenant, so a client that reads many names displaces only its own entries. Clients
-    without a token can share or invent addresses, so among them the rank counts before the account.
+    token. It then drops the least recently used entry of the lowest rank in the largest tenant, so
+    a tenant that reads many names displaces only its own entries. The others could not fetch theirs
+    again during an outage.
     """
 
     def __init__(self, data_dir: Path | None) -> None:
@@ -132,9 +137,9 @@ class Cache:
         self._entries: dict[Key, Entry] = {}
         """The entries, least recently used first."""
         self._groups = defaultdict[tuple[str, int], OrderedDict[Key, None]](OrderedDict)
-        """The keys of each account and rank, least recently used first."""
-        self._sizes = SharedLimit(BYTES_MAX)
-        self._anonymous_sizes = [SharedLimit(BYTES_MAX) for _ in _RANKS]
+        """The keys of each tenant and rank, least recently used first."""
+        self._sizes = Counter[str]()
+        """The bytes of each tenant."""
         self._owners = Counter[bytes]()
         self._next_save_s = 0.0
         self._saving: asyncio.Future[None] | None = None
@@ -168,7 +173,7 @@ class Cache:
         """Return an entry, and record that a client has requested it."""
         if (entry := self._entries.pop(key, None)) is not None:
             self._entries[key], entry.used_s = entry, time.monotonic()
-            self._groups[entry.account, entry.rank].move_to_end(key)
+            self._groups[entry.group].move_to_end(key)
         return entry
 
     def put(self, entry: Entry) -> None:
@@ -178,21 +183,21 @@ class Cache:
             return
         before = self._entries.get(entry.key)
         self._entries[entry.key] = entry
-        self._groups[entry.account, entry.rank][entry.key] = None
+        self._groups[entry.group][entry.key] = None
         self._count(entry, 1)
         if before is not None:
             entry.used_s = before.used_s
             self._count(before, -1)
-            if (before.account, before.rank) != (entry.account, entry.rank):
+            if before.group != entry.group:
                 self._ungroup(before)
         if entry.is_saved:
             is_new = before is None or not before.is_saved or before.cluster != entry.cluster
             # Replies from upstream DNS servers differ every time, so they alone cause no write.
             is_different = before is not None and entry.request and before.body != entry.body
             self._has_changed |= bool(is_new or is_different)
-        if self._sizes.total > BYTES_MAX:
+        if self._sizes.total() > BYTES_MAX:
             keys = self._least_valuable()
-            while self._sizes.total > BYTES_MAX - BYTES_MAX // _FREED_SHARE:
+            while self._sizes.total() > BYTES_MAX - BYTES_MAX // _FREED_SHARE:
                 self.drop(next(keys))
 
     def _least_valuable(self) -> Iterator[Key]:
@@ -200,12 +205,11 @@ class Cache:
         entries, abandoned_s = self._entries.values(), time.monotonic() - ABANDONED_S
         unused = takewhile(lambda each: each.used_s < abandoned_s, entries)
         yield from [each.key for each in unused if not self.can_refresh(each)]
-        for account in self._anonymous_sizes[0].largest_first():
-            yield next(iter(self._groups[account, 0]))
-        anonymous = chain.from_iterable(each.largest_first() for each in self._anonymous_sizes)
-        for largest in self._sizes.largest_first():
-            account = next(anonymous) if is_address(largest) else largest
-            keys = next(filter(None, (self._groups.get((account, rank)) for rank in _RANKS)))
+        while keys := self._groups.get((_WITHOUT_TOKEN, 0)):
+            yield next(iter(keys))
+        while True:
+            tenant = max(self._sizes, key=self._sizes.__getitem__)
+            keys = next(filter(None, (self._groups.get((tenant, rank)) for rank in _RANKS)))
             yield next(iter(keys))
 
     def drop(self, key: Key) -> None:
@@ -228,16 +232,16 @@ class Cache:
         self.origin = origin
 
     def _count(self, entry: Entry, sign: int) -> None:
-        self._sizes.add(entry.account, sign * entry.size)
-        if is_address(entry.account):
-            self._anonymous_sizes[entry.rank].add(entry.account, sign * entry.size)
+        self._sizes[tenant := tenant_of(entry.account)] += sign * entry.size
+        if not self._sizes[tenant]:
+            del self._sizes[tenant]
         self._owners[entry.owner] += sign
         if not self._owners[entry.owner]:
             del self._owners[entry.owner]
             self.tokens.pop(entry.owner, None)
 
     def _ungroup(self, entry: Entry) -> None:
-        group = entry.account, entry.rank
+        group = entry.group
         del self._groups[group][entry.key]
         if not self._groups[group]:
             del self._groups[group]

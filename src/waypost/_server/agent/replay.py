@@ -18,7 +18,6 @@ from waypost._server.agent.accounts import Accounts
 from waypost._server.agent.journal import Entry, Journal
 from waypost._server.agent.tunnels import BACKGROUND, Request, has_expired_token, is_outage
 from waypost._server.api.http_server.responses import BufferedResponse
-from waypost._server.tenants import describe, tenant_of
 from waypost.errors import Unavailable
 
 log = logging.getLogger("waypost.agent")
@@ -33,7 +32,7 @@ RETRY_S: Final = 0.9
 ROUND_MAX: Final = 64
 """The number of requests after which the turns are assigned again, to include new requests."""
 LOGGED_MAX: Final = 10
-"""The number of rejections that are logged per tenant and minute, enough to show their causes."""
+"""The number of rejections that are logged per minute, enough to show their causes."""
 _LOOKUP_S: Final = 0.1
 """How long a request waits for the account of its token. It is several round trips."""
 
@@ -143,9 +142,9 @@ class Replay:
         return None
 
     def _log_rejection(self, entry: Entry, why: str) -> None:
-        if self._rejections.admit(tenant := tenant_of(entry.account), time.monotonic()):
+        if self._rejections.admit(None, time.monotonic()):
             log.error(
                 "The registry rejected the saved %s %.200r. %.500s", entry.kind, entry.id, why
             )
-        elif self._rejections.omitted(tenant) == 1:
-            log.error("Further rejections for %s in this minute are not logged.", describe(tenant))
+        elif self._rejections.omitted(None) == 1:
+            log.error("Further rejections in this minute are not logged.")

@@ -20,7 +20,7 @@ from waypost.model import InstanceKey, Record, is_drained, is_lane, is_pickable
 CRASH_MS: Final = 24 * 3_600_000
 """How long a crash is reported. A day outlasts a night, and retired services still disappear."""
 CRASHES_MAX: Final = 300
-"""The maximum number of crashed services, which all fit into the per-service metrics."""
+"""The maximum number of crashed services. They have no instances, so no quota bounds them."""
 
 
 def note_removal(catalog: Catalog, last: Record) -> None:

@@ -903,22 +903,22 @@ async def test_rejected_registrations_do_not_flood_the_log(
         await wait_until(lambda: not agent.agent._journal, "all are rejected")
 
     assert 0 < caplog.text.count("rejected the saved") <= 2 * LOGGED_MAX  # A minute may end.
-    assert "Further rejections for the group of clients without a token" in caplog.text
+    assert "Further rejections in this minute" in caplog.text
 
 
-async def test_tokens_of_one_tenant_do_not_displace_the_account_of_another(
+async def test_only_the_latest_tokens_are_remembered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def look_up(_: bytes) -> str:
         return names.pop()
 
     monkeypatch.setattr(accounts, "TOKENS_MAX", 3)
-    names, known = [*(f"job-{n}@ci" for n in range(9)), "web"], accounts.Accounts(look_up, str)
+    names, known = ["web"] * 10, accounts.Accounts(look_up, str)
     requests = [Request("GET", b"/", f"token-{n}", sender="address") for n in range(10)]
     for request in requests:
         await known.confirm(request, 10)
 
-    assert [known.of(each) for each in requests[:2]] == ["web", "address"]
+    assert [known.of(each) for each in requests] == ["address"] * 7 + ["web"] * 3
 
 
 async def test_canceled_waiter_leaves_no_slot_taken() -> None:

@@ -16,7 +16,6 @@ from waypost._protocol.commands import PutCheck
 from waypost._protocol.health_checks import NodeName
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.node import Node
-from waypost._server.tenants import CacheShares
 from waypost.model import InstanceKey, Revision
 
 OWNERS_MAX: Final = 10_000
@@ -24,7 +23,7 @@ OWNERS_MAX: Final = 10_000
 RETAINED_S: Final = 600
 """How long to remember an instance. Nomad needs milliseconds, but an outage can intervene."""
 CHECKS_MAX: Final = 20_000
-"""The number of check ids to remember, which take about 10 MB."""
+"""The number of check ids above which those of removed checks are forgotten. They take 10 MB."""
 _NOMAD_CHECK: Final = re.compile(r"_nomad-check-[0-9a-f]{1,64}")
 
 
@@ -35,10 +34,8 @@ class FormerOwners:
         self._node = node
         self._owners: dict[InstanceKey, tuple[str, int]] = {}
         """The owner of each instance and the time at which it is forgotten, oldest first."""
-        self._shares = CacheShares[InstanceKey](OWNERS_MAX)
-        self._checks: dict[tuple[NodeName, str], tuple[InstanceKey, str]] = {}
-        """The first instance that had each check id on a machine, and that instance's owner."""
-        self._check_shares = CacheShares[tuple[NodeName, str]](CHECKS_MAX)
+        self._checks: dict[tuple[NodeName, str], InstanceKey] = {}
+        """The first instance that had each check id on a machine."""
         node.observers.on_applied.append(self._applied)
         node.on_tick.append(self._expire)
 
@@ -48,7 +45,7 @@ class FormerOwners:
 
     def first_with_check(self, machine: NodeName, check_id: str) -> InstanceKey | None:
         """Return the first instance that had the id of a Nomad check, or None if it is unknown."""
-        return self._checks.get((machine, check_id), (None, ""))[0]
+        return self._checks.get((machine, check_id))
 
     def _note_check(self, command: PutCheck) -> None:
         catalog, key = self._node.catalog, (command.service, command.id)
@@ -57,11 +54,13 @@ class FormerOwners:
             return
         # After a restart of this node, several instances may have the id, and any may be a copy.
         if list(islice(catalog.checks.owners(*place), 2)) == [key]:
-            self._checks[place] = key, (owner := catalog.owners.owner_of(key))
-            self._check_shares.put(owner, place)
-            if len(self._checks) > CHECKS_MAX:
-                evicted = self._check_shares.next_to_evict()
-                self._check_shares.remove(self._checks.pop(evicted)[1], evicted)
+            self._checks[place] = key
+        if len(self._checks) > CHECKS_MAX:
+            # Reviewing two ids for each new one keeps the table in proportion to the catalog.
+            for oldest in list(islice(self._checks, 2)):
+                first = self._checks.pop(oldest)
+                if any(each.check.id == oldest[1] for each in catalog.checks.own(first)):
+                    self._checks[oldest] = first
 
     def _applied(self, _: Revision, applied: Applied) -> None:
         for _actor, commands, _outcomes in applied.attributed if applied.rechecked else ():
@@ -69,20 +68,14 @@ class FormerOwners:
                 if isinstance(command, PutCheck) and _NOMAD_CHECK.fullmatch(command.check.id):
                     self._note_check(command)
         for key, owner in applied.removed_by_nomad:
-            if key in self._owners:
-                self._forget(key)
+            self._owners.pop(key, None)
             self._owners[key] = owner, self._node.clock() + RETAINED_S * 1_000_000_000
-            self._shares.put(owner, key)
             if len(self._owners) > OWNERS_MAX:
-                self._forget(self._shares.next_to_evict())
+                del self._owners[next(iter(self._owners))]
 
     def _expire(self) -> None:
         while self._owners:
             key, (_, until_ns) = next(iter(self._owners.items()))
             if until_ns > self._node.clock():
                 return
-            self._forget(key)
-
-    def _forget(self, key: InstanceKey) -> None:
-        owner, _ = self._owners.pop(key)
-        self._shares.remove(owner, key)
+            del self._owners[key]

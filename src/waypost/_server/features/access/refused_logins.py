@@ -71,15 +71,10 @@ class RefusedLogins:
         if self._node.catalog.identities.is_lane_user(name):
             return
         now_s, before = self._now_s(), self._refusals.pop(name, None)
+        if before is None and not self._shares.take(name):
+            return
         counts_from_s = min(now_s + grace_s, before.counts_from_s if before else inf)
         self._refusals[name] = _Refusal(now_s, counts_from_s, self._valid_until_ms(name))
-        self._shares.add(name, before is None)
-        if len(self._refusals) > IDENTITIES_MAX:
-            self._forget(self._shares.largest())
-
-    def _forget(self, name: str) -> None:
-        del self._refusals[name]
-        self._shares.add(name, -1)
 
     def _valid_until_ms(self, name: str) -> float:
         """Return the cluster time at which an identity's last token expires, or 0 if it has."""
@@ -101,7 +96,8 @@ class RefusedLogins:
                 or now_s - refusal.last_s > (RECENT_S if until_ms else LOCKED_OUT_S)
                 or not (name in table.by_name or rule_name_of(name) in table.rules)
             ):
-                self._forget(name)
+                del self._refusals[name]
+                self._shares.add(name, -1)
             elif not until_ms:
                 locked_out.append(name)
             elif refusal.last_s >= refusal.counts_from_s:

@@ -14,6 +14,7 @@ import contextlib
 import contextvars
 import logging
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -24,7 +25,7 @@ from waypost._protocol.provider_wire import Verified
 from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
-from waypost._server.tenants import FairQueue, SharedLimit
+from waypost._server.tenants import SharedLimit
 from waypost._server.transport.dialer import Dialer, NotDialled
 from waypost.model import Instance, InstanceKey
 
@@ -138,10 +139,7 @@ class BackgroundTests:
 
     def __init__(self, reachability: Reachability) -> None:
         self._reachability = reachability
-        self._queue = FairQueue[_Test]()
-        self._queued = SharedLimit(QUEUED_MAX)
-        self._full: set[str] = set()
-        """The accounts that have found no room since the last test left the queue."""
+        self._queue = deque[_Test]()
         self._latest: dict[InstanceKey, _Test] = {}
         """The test of each instance's current address, if it is unfinished or has failed."""
         self._task: asyncio.Task[None] | None = None
@@ -155,7 +153,7 @@ class BackgroundTests:
         Args:
             instance: The registered instance.
             seen_as: A function that returns the address of the client that registered it.
-            account: The account whose share of the queue the test uses, or "" for no share.
+            account: The account whose share of the connections the test uses, or "" for no share.
         """
         key = instance.service, instance.id
         test = self._latest.pop(key, None)
@@ -163,16 +161,12 @@ class BackgroundTests:
             test.host, test.port, test.seen_as = instance.host, instance.port, seen_as()
             self._latest[key] = test
             return
-        if account in self._full or self._is_closed:
-            return
-        if not self._queued.has_room(account):
-            self._full.add(account)
+        if len(self._queue) >= QUEUED_MAX or self._is_closed:
             return
         if len(self._latest) >= _RETAINED_MAX:
             del self._latest[next(iter(self._latest))]
         self._latest[key] = test = _Test(key, instance.host, instance.port, seen_as(), account)
-        self._queue.push(account, test)
-        self._queued.add(account)
+        self._queue.append(test)
         if self._task is None or self._task.done():
             # The task outlives the request, so it must not retain the request's principal.
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -194,10 +188,9 @@ class BackgroundTests:
     async def _run(self) -> None:
         while self._queue:  # Tests may be added while the group waits for its last tasks.
             async with asyncio.TaskGroup() as group:
-                while (test := self._queue.pop()) is not None:
+                while self._queue:
+                    test = self._queue.popleft()
                     test.is_queued = False
-                    self._queued.add(test.account, -1)
-                    self._full.clear()
                     if self._latest.get(test.key) is test:
                         group.create_task(self._perform(test))
                         await asyncio.sleep(BACKGROUND_INTERVAL_S)

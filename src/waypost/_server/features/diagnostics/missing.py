@@ -7,7 +7,6 @@ Any client can invent a name that its grants cover, so each tenant can add only 
 """
 
 from collections import Counter
-from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -21,14 +20,12 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import Steps
-from waypost._server.tenants import in_turns, tenant_of
+from waypost._server.tenants import tenant_of
 from waypost.errors import Invalid
 from waypost.model import ServiceName, is_lane, validate_service
 
-CALLED_MAX: Final = 100
-"""The number of called but missing services, which leaves room for the others in the metrics."""
 CALLED_PER_TENANT_MAX: Final = 10
-"""The number of those services per tenant. Invented names must not hide the real services."""
+"""The number of missing services that a tenant can add on each node. It may have invented them."""
 WANTED_S: Final = 3.0
 """How long a service must be watched or looked up. A consumer may start before its provider."""
 _RELAYED_S: Final = 5.0
@@ -103,12 +100,13 @@ class MissingServices:
                 own.append((name, account))
                 counts[tenant] += 1
             yield
-        had_calls, self._own = bool(self._own), _fair_part(own)
+        had_calls, self._own = bool(self._own), own
         if had_calls or self._own:
             self._channel.broadcast(msgspec.msgpack.encode((self._node.name, self._own)))
         self._relayed = {k: v for k, v in self._relayed.items() if now_s - v[1] < _RELAYED_S}
         relayed = (call for some, _ in self._relayed.values() for call in some)
-        self._called = dict(_fair_part([*self._own, *relayed]))
+        # Sorting makes every node name the same caller.
+        self._called = dict(sorted([*self._own, *relayed]))
 
     def _counts(self, name: ServiceName, account: str) -> bool:
         """Return True if a client's calls make an undeclared service missing."""
@@ -146,13 +144,3 @@ class MissingServices:
         sender, calls = _decode_relayed(body)
         self._relayed[sender] = calls, self._node.clock() / 1e9
         return b""
-
-
-def _fair_part(calls: Iterable[_Call]) -> list[_Call]:
-    """Return the calls that fit the limits, in an order that is the same on every node."""
-    counts, chosen = Counter[str](), dict[ServiceName, str]()
-    for name, account in in_turns(sorted(set(calls)), lambda call: call[1]):
-        if name not in chosen and counts[tenant_of(account)] < CALLED_PER_TENANT_MAX:
-            chosen[name] = account
-            counts[tenant_of(account)] += 1
-    return list(chosen.items())[:CALLED_MAX]

@@ -11,7 +11,6 @@ from typing import Final, get_args
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.rollouts import VersionShare
 from waypost._protocol.routing import RolloutState, RoutingRule
-from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.fleet import Fleet
@@ -20,7 +19,6 @@ from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
 from waypost._server.runtime.problems import Shows, listed
-from waypost._server.tenants import in_turns
 from waypost.model import ServiceName
 
 RECENT_MS: Final = 900_000
@@ -92,19 +90,17 @@ class RolloutSurvey:
         """Return the metrics of the services that the reader may see."""
         catalog, found = self._node.catalog, self._problems
         ranked = list[tuple[bool, int, ServiceName]]()
+        samples = defaultdict[str, Samples](list)
         async for service, rule in cooperatively(list(catalog.routing_rules.items())):
             if (rule.rollout or service in found) and shows(service):
                 is_urgent = service in found or rule.active_rollout is not None
                 ranked.append((not is_urgent, -rule.revision, service))
-        ranked.sort()
-        names = (each[-1] for each in ranked)
-        services = in_turns(names, lambda name: catalog.owners.owner_of((ROUTING, name)))
-        samples = defaultdict[str, Samples](list)
-        async for service in cooperatively(services[:SERVICES_MAX]):
-            samples["waypost_rollout_problem"] += (
-                ({"service": service, "version": version, "kind": kind}, 1.0)
-                for kind, version in found.get(service, {}).items()
-            )
+                # Alerts depend on this metric, so it covers every service.
+                samples["waypost_rollout_problem"] += (
+                    ({"service": service, "version": version, "kind": kind}, 1.0)
+                    for kind, version in found.get(service, {}).items()
+                )
+        async for _, _, service in cooperatively(sorted(ranked)[:SERVICES_MAX]):
             if (status := await in_slices(self._controller.status(service))) is None:
                 continue
             labels = {"service": service, "version": status.version}

@@ -12,7 +12,6 @@ A provider sees attempts, and cannot know whether a retry has succeeded. Its err
 only as far as no consumer reports them, which covers the callers that send no reports.
 """
 
-from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import pairwise
 from math import inf
@@ -22,7 +21,7 @@ from waypost._protocol.traffic import REPORT_S, CallCounts
 from waypost._server.features.traffic.store import ROWS_MAX, Unreported
 from waypost._server.registry.consumers import CALLED_S
 from waypost._server.runtime.chunking import Steps
-from waypost._server.tenants import SharedLimit, tenant_of
+from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName, is_lane
 
 FAILED_MIN: Final = 5
@@ -44,21 +43,12 @@ FORGET_S: Final = 600.0
 """How long the calls of an idle identity are retained, so that rare failures can add up."""
 PROVIDERS: Final = "its providers"
 """The name that takes the place of an identity if only the providers report the failures."""
-LISTED_MAX: Final = 500
-"""The maximum number of failing services. Each is a series of a metric."""
 
 
 class _Period(NamedTuple):
     began_s: float
     answered: int
     failed: int
-
-
-class _Finding(NamedTuple):
-    rank: int
-    """The tenant's number of rows. One that reports many names must not displace the others."""
-    service: ServiceName
-    identity: str
 
 
 class _Caller:
@@ -127,12 +117,12 @@ class CallHealth:
         unreported: Mapping[ServiceName, Unreported] = {},
     ) -> Steps[None]:
         """Update ``failing`` and ``unrouted``, and forget the identities that no longer call."""
-        failing = list[_Finding]()
+        failing = dict[ServiceName, str]()
         unrouted = list[tuple[ServiceName, str]]()
         for service, callers in list(self._callers.items()):
             if service not in self._known and exists(service):
                 self._known.add(service)
-            findings = list[_Finding]()
+            failed_callers = list[str]()
             for identity, caller in list(callers.items()):
                 if now_s - caller.unrouted_s < CALLED_S:
                     unrouted.append((service, identity))
@@ -140,20 +130,16 @@ class CallHealth:
                     del callers[identity]
                     self._limit.add(identity, -1)
                 elif now_s < caller.until_s and caller.is_failing:
-                    rank = self._limit.held_by_tenant(tenant_of(identity))
-                    findings.append(_Finding(rank, service, identity))
+                    failed_callers.append(identity)
                 yield
-            if findings and service in self._known:
-                failing.append(min(findings))
+            if failed_callers and service in self._known:
+                failing[service] = min(failed_callers)
             elif not callers:
                 del self._callers[service]
                 self._known.discard(service)
-        listed, ranks = {each.service for each in failing}, Counter[str]()
-        for service, (owner, errors, served) in unreported.items():
-            is_failing = round(errors) >= max(FAILED_MIN, FAILED_SHARE * served)
-            if is_failing and service not in listed and not is_lane(service):
-                ranks[tenant_of(owner)] += 1
-                failing.append(_Finding(ranks[tenant_of(owner)], service, PROVIDERS))
+        for service, (errors, served) in unreported.items():
+            if round(errors) >= max(FAILED_MIN, FAILED_SHARE * served) and not is_lane(service):
+                failing.setdefault(service, PROVIDERS)
             yield
-        self.failing = {each.service: each.identity for each in sorted(failing)[:LISTED_MAX]}
+        self.failing = dict(sorted(failing.items()))
         self.unrouted = unrouted

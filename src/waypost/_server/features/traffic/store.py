@@ -10,7 +10,8 @@ also keep their sums by instance and consumer.
 The consumers' side and the providers are stored apart, and merged when they are read. The two sides
 never divide a call among the slots in quite the same way, so current figures merge whole windows.
 
-Every limit favors the tenants that use the least memory, and marks the results as partial.
+Alerts depend on these figures, so a new series or sum is refused if its reporter's tenant has used
+its share of the memory. The results are then marked as partial.
 """
 
 from array import array
@@ -26,7 +27,7 @@ from waypost._protocol.statuses import NO_INSTANCE
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.sums import Sums, excess, merge, rounded, total_of
 from waypost._server.runtime.chunking import Steps
-from waypost._server.tenants import CacheShares, SharedLimit, tenant_of
+from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
 SLOT_S: Final = 10
@@ -37,8 +38,13 @@ WINDOW_SLOTS: Final = 3
 """The number of slots behind the current figures, which is enough for a steady p99."""
 SPARKLINE_SLOTS: Final = 30
 """The length of the series in a summary, which is five minutes."""
-SERIES_MAX: Final = 10_000
-"""The maximum number of series, of about 7 KB. A service has one, plus one per version."""
+SERIES_MAX: Final = 20_000
+"""The maximum number of series, of about 7 KB. A service has one, plus one per version.
+
+A single tenant can have half of them.
+"""
+_SPARE: Final = 0.1
+"""The room per series below which an owner's idle services expire early, so that new ones fit."""
 VERSIONS_MAX: Final = 16
 """The maximum number of versions per service, which allows a deployment every four minutes."""
 ROWS_MAX: Final = 20_000
@@ -169,7 +175,6 @@ class Reporter(NamedTuple):
 class Unreported(NamedTuple):
     """The errors of a service that only its providers report."""
 
-    owner: str
     errors: float
     served: float
     """All requests of the providers, whether or not a consumer accounts for them."""
@@ -183,14 +188,12 @@ class TrafficStore:
         self.end = floor(now_s / SLOT_S)
         """The slot that follows the last one that can be read."""
         self.dropped_at = -SLOTS
-        """The latest slot in which a series was evicted, or a series or a report was refused."""
+        """The latest slot in which a series or a report was refused."""
         self.unreported: dict[ServiceName, Unreported] = {}
         """The services whose providers have errors in the window that no consumer reports."""
         self._first_open = self.end
         self._open = defaultdict[int, _OpenSlot](_OpenSlot)
-        self._shares = CacheShares[ServiceName](SERIES_MAX)
-        """The services of each owner, starting with the one that was reported longest ago."""
-        self._series = 0
+        self._series = SharedLimit(SERIES_MAX)
 
     def add(
         self,
@@ -258,11 +261,9 @@ class TrafficStore:
     def _service(self, name: ServiceName, identity: str, slot: int) -> StoredService | None:
         service = self.services.get(name)
         if service is None:
-            if not self._make_room(identity, 2):
+            if not self._take_series(identity):
                 return None
             service = self.services[name] = StoredService(identity, slot)
-            self._series += 1
-        self._shares.put(service.owner, name)
         service.total.last = max(service.total.last, slot)
         return service
 
@@ -274,11 +275,9 @@ class TrafficStore:
                 if not self._is_idle(versions[oldest]):
                     return None
                 del versions[oldest]
-                self._series -= 1
-            elif not self._make_room(service.owner, 1):
+            elif not self._take_series(service.owner):
                 return None
             versions[version] = Series(slot)
-            self._series += 1
         series = versions[version]
         series.last = max(series.last, slot)
         return series
@@ -286,28 +285,10 @@ class TrafficStore:
     def _is_idle(self, series: Series) -> bool:
         return series.last < self.end - WINDOW_SLOTS
 
-    def _make_room(self, identity: str, count: int) -> bool:
-        """Evict a service of the tenant that has the most, if the store is full."""
-        if self._series + count <= SERIES_MAX:
-            return True
-        self.dropped_at = max(self.dropped_at, self.end)
-        sizes, name = self._shares.sizes, self._shares.next_to_evict()
-        owner = self.services[name].owner
-        tenant, largest = tenant_of(identity), tenant_of(owner)
-        if tenant == largest:
-            is_smaller = sizes.held(identity) + 1 < sizes.held(owner)
-        else:
-            is_smaller = sizes.held_by_tenant(tenant) + 1 < sizes.held_by_tenant(largest)
-        if is_smaller or self._is_idle(self.services[name].total):
-            self._remove(name)
-        return self._series + count <= SERIES_MAX
-
-    def _remove(self, name: ServiceName) -> None:
-        service = self.services.pop(name)
-        self._series -= 1 + len(service.versions)
-        self._shares.remove(service.owner, name)
-        for opened in self._open.values():
-            opened.services.pop(name, None)
+    def _take_series(self, identity: str) -> bool:
+        if not (has_room := self._series.take(identity)):
+            self.dropped_at = max(self.dropped_at, self.end)
+        return has_room
 
     def close_until(self, complete_s: float) -> Steps[None]:
         """Close the slots that end by ``complete_s``, and remove the data that has expired."""
@@ -329,15 +310,17 @@ class TrafficStore:
         self.unreported = unreported
 
     def _expire(self, name: ServiceName, service: StoredService) -> None:
-        if service.total.last < self.end - SLOTS:
-            self._remove(name)
+        is_crowded = self._series.room(service.owner) < _SPARE * self._series.held(service.owner)
+        if service.total.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS):
+            del self.services[name]
+            self._series.add(service.owner, -1 - len(service.versions))
             return
         for number in [each for each in service.recent if each < self.end - WINDOW_SLOTS]:
             del service.recent[number]
         for version, series in list(service.versions.items()):
             if series.last < self.end - SLOTS:
                 del service.versions[version]
-                self._series -= 1
+                self._series.add(service.owner, -1)
 
     def window(self, name: ServiceName) -> Window | None:
         """Return the slots behind a service's current figures, or None if there is no traffic."""
@@ -400,7 +383,7 @@ def _unreported(service: StoredService) -> Unreported | None:
     called = _by_version(slot.versions for slot in slots)
     served = _by_version(slot.served for slot in slots)
     total = total_of(excess(called.get(each) or Sums(), sums) for each, sums in served.items())
-    return Unreported(service.owner, total.errors, total.served)
+    return Unreported(total.errors, total.served)
 
 
 def _count_excess(service: StoredService, before: int, end: int) -> None:

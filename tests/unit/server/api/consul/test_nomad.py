@@ -96,11 +96,11 @@ async def test_nomad_restores_nothing_that_the_job_did_not_register(client: Clie
     assert await client.put("nomad", "service/register", RESTORED) == 403
 
 
-async def test_former_owners_are_evicted_fairly_and_expire(
+async def test_former_owners_are_bounded_and_expire(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(former_owners, "OWNERS_MAX", 3)
-    for name, service_id in ("web", WEB), *(("api", f"_nomad-task-{n}") for n in range(4)):
+    for name, service_id in *(("api", f"_nomad-task-{n}") for n in range(4)), ("web", WEB):
         await client.register(name, service_id)
         await client.put("nomad", f"service/deregister/{service_id}")
 
@@ -138,6 +138,22 @@ async def test_job_cannot_touch_another_job(client: Client) -> None:
     assert await client.put("api", f"service/deregister/{WEB}") == 403
     for verb in "fail", "deregister":
         assert await client.put("api", f"check/{verb}/{CHECK}") == 404
+
+
+async def test_only_the_ids_of_removed_checks_are_forgotten(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(former_owners, "CHECKS_MAX", 3)
+    await client.register("web")
+    for number in range(10):
+        check = {"CheckID": f"_nomad-check-{number}", "TTL": "1h"}
+        body = {"Name": "api", "Address": "127.0.0.1", "Check": check}
+        assert await client.put("api", "service/register", body) == 200
+        await client.put("api", "service/deregister/api")
+
+    owners = client.node.features.former_owners
+    assert owners.first_with_check("m1", CHECK)
+    assert not owners.first_with_check("m1", "_nomad-check-0")
 
 
 async def test_copied_ids_neither_hide_nor_fail_a_job(client: Client) -> None:
@@ -197,13 +213,11 @@ async def test_service_from_nomad_wins_against_an_earlier_copy(
         assert (await client.get("nomad", "services"))[WEB]["Service"] == "web"
 
 
-async def test_forgotten_check_id_goes_to_a_passing_check(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(former_owners, "CHECKS_MAX", 0)
+async def test_forgotten_check_id_goes_to_a_passing_check(client: Client) -> None:
     await client.register("api", "_nomad-task-2-group-api-api-http")
     await client.register("web")
     await client.put("web", f"check/pass/{CHECK}")
+    client.node.features.former_owners._checks.clear()  # As after a restart of the node.
 
     assert (await client.get("nomad", "checks"))[CHECK]["ServiceName"] == "web"
 

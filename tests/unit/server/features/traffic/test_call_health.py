@@ -89,13 +89,12 @@ def test_unknown_service_is_not_failing_until_it_has_existed() -> None:
 
 def test_invented_names_are_bounded_and_hide_no_service(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_health, "ROWS_MAX", 20)
-    monkeypatch.setattr(call_health, "LISTED_MAX", 3)
     reports = Reports()
     for number in range(100):
         reports.health.add("evil", f"a{number}", BAD, 0)
 
     reports.run(shop=BAD)
-    assert list(reports.health.failing) == ["orders", "a0", "a1"]
+    assert reports.health.failing["orders"] == "shop"
     assert len(reports.health._callers) == 11
 
     reports.run(every_s=FORGET_S)

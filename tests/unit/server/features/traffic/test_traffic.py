@@ -207,7 +207,7 @@ async def test_relayed_service_without_rows_is_ignored() -> None:
     assert list(harness.traffic.store.services) == ["orders"]
 
 
-async def test_full_store_evicts_from_the_largest_identity(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_series_of_one_identity_leave_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "SERIES_MAX", 20)
     harness = TrafficHarness()
     await harness.wait(5)
@@ -219,9 +219,22 @@ async def test_full_store_evicts_from_the_largest_identity(monkeypatch: pytest.M
 
     listed = await views.traffic_list(harness.traffic, lambda _: True)
     assert {"first", "last"} < set(listed.services)
-    assert len(listed.services) == 10
+    assert len(listed.services) == 7
     assert listed.is_partial
     assert (await harness.read("s-99")).is_partial
+
+
+async def test_idle_series_give_way_to_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "SERIES_MAX", 20)
+    harness = TrafficHarness()
+    await harness.wait(5)
+    for number in range(20):
+        harness.report("shop", counts(5), f"s-{number}")
+    await harness.wait(60)
+    harness.report("shop", counts(5))
+    await harness.wait(20)
+
+    assert current_of(await harness.read()).requests == 5
 
 
 async def test_rows_of_one_identity_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:

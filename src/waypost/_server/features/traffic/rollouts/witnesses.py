@@ -21,12 +21,12 @@ from waypost._server.features.traffic.rollouts.comparison import (
 )
 from waypost._server.features.traffic.rollouts.evidence import DOUBT, PROOF
 from waypost._server.features.traffic.rollouts.fleet import COLD_CALLS
-from waypost._server.tenants import SharedLimit, tenant_of
+from waypost._server.tenants import tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
 
 PROVIDERS: Final = "(providers)"
 """The name of the providers as a witness. No identity can have this name."""
-IDENTITIES_MAX: Final = 256
+IDENTITIES_MAX: Final = 128
 """The number of identities with their own comparison, which bounds the work.
 
 The further subjects of a trust rule share one, and so do all further static identities.
@@ -51,7 +51,6 @@ class Witnesses:
         self._callers: dict[str, Comparison] = {}
         """The comparisons by identity."""
         self._tenants: dict[str, list[Comparison]] = {}
-        self._shares = SharedLimit(IDENTITIES_MAX)
         # The versions report at different times, so the start of an outage that hits both can make
         # one of them look worse in two intervals.
         self._providers = Comparison(plan, intervals_min=3)
@@ -65,7 +64,7 @@ class Witnesses:
             self._providers.add(samples)
             return
         tenant = tenant_of(name)
-        if name not in self._callers and not self._shares.take(name):
+        if name not in self._callers and len(self._callers) >= IDENTITIES_MAX:
             name = tenant = _OTHERS if tenant == name else tenant
         if name not in self._callers:
             self._callers[name] = Comparison(self._plan, intervals_min=2)
