@@ -85,7 +85,7 @@ def trust(config_map: str, audience: str, token_file: str, rules: dict[str, list
 
     A pod mounts the ConfigMap's key for its rule, so it does not start before the rule exists.
     """
-    for rule in waypost("trust", "list")["rules"]:
+    for rule in waypost("list", "trust-rules")["rules"]:
         name = rule["name"]
         if name.startswith(RULE_PREFIX) and rule["audience"] == audience and name not in rules:
             waypost("trust", "remove", name)

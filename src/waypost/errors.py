@@ -145,7 +145,7 @@ class UnknownInstance(Rejected):
 class UnknownCheck(Rejected):
     """The instance or node has no health check with the given id.
 
-    List the checks with ``waypost checks``.
+    List the checks with ``waypost list checks``.
     """
 
     code = "unknown-check"

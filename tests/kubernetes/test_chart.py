@@ -87,7 +87,7 @@ def test_scaling_keeps_the_pods_and_the_data(release: Release) -> None:
     wait(lambda: not release.pods("node"))
     namespace.run("kubectl scale statefulset/waypost --replicas=4")
     wait_for_members(release, 4)
-    assert "orders" in release.waypost("allow --list")
+    assert "orders" in release.waypost("list identities")
 
 
 def test_only_the_first_installation_sets_the_secret(release: Release) -> None:
@@ -150,7 +150,7 @@ def test_maintenance_allows_restore_and_recovery(release: Release) -> None:
     execute("waypost-0", "base64 -d > /tmp/snap", backup.encode())
     release.waypost(f"snapshot restore /tmp/snap --name waypost-0 --data-dir {DATA} {SECRET}")
     leave_maintenance()
-    identities = release.waypost("allow --list", ordinal=2)
+    identities = release.waypost("list identities", ordinal=2)
     assert ("orders" in identities, "later" in identities) == (True, False)
 
     release.upgrade("maintenance=true")
@@ -158,14 +158,16 @@ def test_maintenance_allows_restore_and_recovery(release: Release) -> None:
         execute(f"waypost-{ordinal}", f"rm -r {DATA}")
     release.waypost(f"cluster recover {DATA} --accept-data-loss", ordinal=2)
     leave_maintenance()
-    assert "orders" in release.waypost("allow --list")
+    assert "orders" in release.waypost("list identities")
 
 
 def test_agents_and_syncs_stay_within_their_grants(
     release: Release, new_namespace: Callable[[], Namespace]
 ) -> None:
     def rules() -> list[str]:
-        return sorted(rule["name"] for rule in json.loads(release.waypost("trust list"))["rules"])
+        return sorted(
+            rule["name"] for rule in json.loads(release.waypost("list trust-rules"))["rules"]
+        )
 
     shop, pay = new_namespace(), new_namespace()
     release.upgrade(NO_CHECKS)
@@ -225,7 +227,7 @@ def test_nodes_share_an_etcd(
     release.upgrade(f"replicas=2,{NO_CHECKS},{etcd},{add_ons(shop, pay)}")
 
     release.allow("orders")
-    wait(lambda: "orders" in release.waypost(f"allow --list {SECRET}", ordinal=1))
+    wait(lambda: "orders" in release.waypost(f"list identities {SECRET}", ordinal=1))
     use_agents(release)
     use_syncs(release, shop, pay)
 

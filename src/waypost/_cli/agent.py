@@ -121,7 +121,8 @@ def agent(server: str, verbose: int, **options: Any) -> int:
 
     The agent serves the Consul API, DNS and xDS, runs this machine's health checks, and reports
     that the machine is alive. If the output is not a terminal, the agent prints one line of JSON
-    when it is ready. Stopping the agent does not remove its machine, but 'waypost leave' does.
+    when it is ready. Stopping the agent does not remove its machine. To remove it afterward, run
+    'waypost deregister --machine'.
 
     \b
         waypost allow web-1 --agent web-1     (as an admin)

@@ -125,7 +125,7 @@ class _Delivery(msgspec.Struct, frozen=True):
 
 
 @click.command(short_help="Create an identity and print its token.")
-@click.argument("name", required=False)
+@click.argument("name")
 @grant_options
 @click.option(
     "--viewer",
@@ -152,20 +152,18 @@ class _Delivery(msgspec.Struct, frozen=True):
 @click.option(
     "--replace", is_flag=True, help="Replace the permissions or the expiry of an existing identity."
 )
-@click.option("--list", "lists", is_flag=True, hidden=True)
 @_token_options
 @anyway_option
 @server_option
 @json_option
 def allow(
-    name: str | None,
+    name: str,
     grants: Grants,
     viewer: bool,
     admin: bool,
     expires: float | None,
     certificate_name: str | None,
     replace: bool,
-    lists: bool,
     token_file: Path | None,
     file: Path | None,
     token_only: bool,
@@ -182,10 +180,6 @@ def allow(
     Three names are special: 'anyone' applies to all clients without a token, 'local' to clients
     without a token on the node's machine, and 'dns' to DNS clients.
     """
-    if lists == bool(name):
-        raise click.UsageError("Give the NAME of an identity, or run 'waypost list identities'.")
-    if not name:
-        return run(_list(server), "list the identities", server)
     validate_identity_name(name)
     if expires is not None and not round(expires * 1000):
         raise click.UsageError("--expires must be at least 1ms. Omit it for a permanent token.")
@@ -208,7 +202,7 @@ def allow(
     )
 
 
-@click.command()
+@click.command("identities")
 @server_option
 @json_option
 def list_identities(server: str) -> int | None:

@@ -1,7 +1,7 @@
-"""The ``waypost describe`` and ``waypost dismiss`` commands."""
+"""The ``waypost describe`` command."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -13,9 +13,8 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
-from waypost._cli.terminal import echo, warn
+from waypost._cli.overrides import override_text
 from waypost._client.registry import core_of
-from waypost._protocol.commands import Deregister
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.diagnostics import (
     PastChange,
@@ -28,10 +27,12 @@ from waypost._protocol.diagnostics import (
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
+from waypost._protocol.overrides import InstanceOverride
 from waypost._protocol.rollouts import RolloutStatus, VersionShare
 from waypost._protocol.routing import Split, shares_text, state_text
+from waypost._protocol.traffic import sources_text
 from waypost._protocol.wire import Inspect
-from waypost.errors import Denied, NoInstance, UnknownInstance, UnknownRollout, UnknownService
+from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_pickable, lane_name
 
 if TYPE_CHECKING:
@@ -41,8 +42,6 @@ _ROWS_MAX: Final = 5
 """The number of rows in each list, so that the whole description fits on one screen."""
 _CHANGES_MAX: Final = 20
 """The number of changes in the JSON, which is the default of ``waypost history``."""
-_NO_INCARNATION: Final = 2**53 - 1
-"""An incarnation that no instance has, so that a dismissal cannot remove a restarted instance."""
 _HIDDEN: Final = {
     "checks": "The token may not see the checks, which needs the register or the operate grant.",
     "callers": "The token may not see the callers, which needs the operate grant.",
@@ -55,6 +54,7 @@ class _Description(msgspec.Struct, frozen=True):
     records: list[Record]
     lanes: dict[str, list[Record]]
     checks: Sequence[CheckState] | None
+    overrides: list[InstanceOverride]
     split: Split | None
     rollout: RolloutStatus | None
     traffic: ServiceTraffic
@@ -75,10 +75,10 @@ class _Description(msgspec.Struct, frozen=True):
 async def describe(registry: "waypost.Registry", name: str) -> int:
     """Show everything about the service NAME on one screen.
 
-    The command shows the state and its reason, the declaration, instances, lanes, checks, the share
-    of each version and its reason, the split, rollout, traffic, callers, recent changes and
-    problems. It names the parts that the token may not see. When the output is piped, it prints one
-    JSON object with the complete lists.
+    The command shows the state and its reason, the declaration, instances, lanes, checks, drains,
+    the share of each version, the split, rollout, recent changes and problems, and the traffic by
+    status, version, instance and caller. It names the parts that the token may not see. When the
+    output is piped, it prints one JSON object with the complete lists.
 
     \b
     Exit codes: 0 success, even if the service is down, 1 the registry knows nothing of the service.
@@ -86,57 +86,21 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
     shown = await _collect(registry, name)
     health = shown.details.health
     if health.state == "absent" and not (
-        shown.details.declared or shown.lanes or shown.changes or shown.split
+        shown.details.declared or shown.lanes or shown.changes or shown.split or shown.overrides
     ):
         raise UnknownService(
             f"The service {health.service!r} has no instances, declaration or history. Check the "
             "name with 'waypost list services'."
         )
     if output.is_for_people():
-        _print(shown)
+        _print(registry, shown)
     else:
         output.print_json(_as_json(shown))
     return exits.OK
 
 
-@click.command(short_help="Stop reporting a crashed service as down.")
-@click.argument("name")
-@client_command("dismiss {name!r}")
-async def dismiss(registry: "waypost.Registry", name: str) -> int:
-    """Forget that the last instance of the service NAME has crashed, because it is retired.
-
-    A service stays down while it is declared or while clients call it. To allow such a service to
-    have no instances, declare it with 'min_instances = 0'.
-
-    \b
-    Exit codes: 0 the service is not down, 5 it is still down for another reason.
-    """
-    details = await _details_of(registry, name)
-    service, crashed_id = details.health.service, details.crashed_id
-    if crashed_id:
-        # The registry forgets the crash, although it refuses to remove the unknown instance.
-        with suppress(UnknownService, UnknownInstance):
-            await core_of(registry).write(Deregister(name, crashed_id, _NO_INCARNATION))
-        details = await _details_of(registry, name)
-    health = details.health
-    if output.is_for_people():
-        echo(
-            f"Dismissed the crash of {service}."
-            if crashed_id
-            else f"{service} has no crash to dismiss."
-        )
-    else:
-        output.print_json(
-            {"service": service, "dismissed": bool(crashed_id), "state": health.state}
-        )
-    if health.state != "down":
-        return exits.OK
-    fix = "" if health.instances else " If it needs none, declare it with 'min_instances = 0'."
-    warn(f"{service} is still down. {health.why}{fix}")
-    return exits.NOT_AS_WANTED
-
-
-async def _details_of(registry: "waypost.Registry", name: str) -> ServiceDetails:
+async def details_of(registry: "waypost.Registry", name: str) -> ServiceDetails:
+    """Return a service's state, including the effect of this client's earlier writes."""
     core = core_of(registry)
     body = await core.inspect(Inspect("service", name, min_revision=core.channel.seen))
     return msgspec.json.decode(body, type=ServiceDetails)
@@ -150,7 +114,7 @@ async def _records_of(registry: "waypost.Registry", name: str) -> list[Record]:
 
 
 async def _collect(registry: "waypost.Registry", name: str) -> _Description:
-    core, details = core_of(registry), await _details_of(registry, name)
+    core, details = core_of(registry), await details_of(registry, name)
     checks = rollout = None
     with suppress(Denied):
         checks = (await registry.checks(name)).checks
@@ -164,6 +128,7 @@ async def _collect(registry: "waypost.Registry", name: str) -> _Description:
         await _records_of(registry, name),
         {lane: await _records_of(registry, lane_name(name, lane)) for lane in details.health.lanes},
         checks,
+        (await registry.overrides(name)).overrides,
         split,
         rollout,
         msgspec.json.decode(traffic, type=ServiceTraffic),
@@ -183,10 +148,12 @@ def _as_json(shown: _Description) -> dict[str, object]:
         "instances": list(map(instance_view, shown.records)),
         "lanes": {lane: list(map(instance_view, some)) for lane, some in shown.lanes.items()},
         "checks": None if checks is None else list(map(output.check_view, checks)),
+        "overrides": shown.overrides,
         "versions": shown.details.versions,
         "split": shown.split,
         "rollout": shown.rollout,
         "traffic": shown.traffic.current,
+        "traffic_details": shown.traffic,
         "callers": shown.traffic.consumers,
         "called_by": shown.details.called_by,
         "history": shown.changes,
@@ -195,17 +162,20 @@ def _as_json(shown: _Description) -> dict[str, object]:
     }
 
 
-def _print(shown: _Description) -> None:
+def _print(registry: "waypost.Registry", shown: _Description) -> None:
     details, health = shown.details, shown.details.health
     output.print_line(styled(health.service, "bold"), output.state_text(health.state), health.why)
     facts: dict[str, Sequence[str | Text]] = {
         "Declared": [_declaration_text(details.declared)],
         "Lanes": [_lane_text(lane, records) for lane, records in shown.lanes.items()] or ["none"],
         "Checks": _check_lines(shown.checks),
+        "Overrides": [override_text(registry, each) for each in shown.overrides],
         "Versions": list(map(_version_text, details.versions)) or ["none"],
         "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
         "Rollout": [_rollout_text(shown.rollout)],
-        "Traffic": [_traffic_text(shown.traffic)],
+        "Traffic": [_traffic_text(shown.traffic), *_report_lines(shown.traffic)],
+        "By version": _ranked((e.version, e.current) for e in shown.traffic.versions if e.current),
+        "By instance": _ranked((each.id, each.current) for each in shown.traffic.instances),
         "Callers": _caller_lines(shown.traffic, details.called_by),
         "Problems": [
             styled(f"{each.kind}: {each.message}", output.problem_color(each))
@@ -286,11 +256,31 @@ def _traffic_text(traffic: ServiceTraffic) -> str:
     return _figures_text(traffic.current)
 
 
+def _report_lines(traffic: ServiceTraffic) -> list[str]:
+    now = traffic.current
+    if now is None:
+        return []
+    lines = [f"last 30 s, sources: {sources_text(now.sources, now.unaccounted)}"]
+    if statuses := [f"{name} ({count:,})" for name, count in now.statuses.items()]:
+        lines.append(f"statuses: {', '.join(statuses)}")
+    if traffic.providers and len(now.sources) > 1:
+        # The providers may know a cause that the consumers do not, such as "exception".
+        lines.append(f"as the providers see it: {_figures_text(traffic.providers)}")
+    if traffic.is_partial:
+        lines.append("Some data is missing, because it exceeds the limits.")
+    return lines
+
+
+def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:
+    """Format named figures. Those with the most errors come first, because a list may be cut."""
+    ranked = sorted(rows, key=lambda row: (-row[1].errors, -row[1].rate))
+    return [f"{name or '(none)'}: {_figures_text(figures)}" for name, figures in ranked]
+
+
 def _caller_lines(traffic: ServiceTraffic, called_by: str) -> list[str]:
     if traffic.consumers is None:
         return [_HIDDEN["callers"]]
-    ranked = sorted(traffic.consumers, key=lambda each: (-each.current.errors, -each.current.rate))
-    lines = [f"{each.consumer}: {_figures_text(each.current)}" for each in ranked]
+    lines = _ranked((each.consumer, each.current) for each in traffic.consumers)
     return lines or [f"a client with the identity {called_by!r}" if called_by else "none reported"]
 
 

@@ -463,7 +463,7 @@ async def check_members(
     if any(each.status for each in seen):
         text = (
             "Only the calls that were reported to a running node were checked. "
-            "Run 'waypost top' to see which services have reports."
+            "Run 'waypost describe' to see whether a service has reports."
         )
         findings.append(Finding("calls", "note", text))
     return findings

@@ -1,64 +1,202 @@
-"""The commands that act on one instance: ``waypost deregister``, ``drain`` and ``undrain``."""
+"""The commands that take instances out of service: ``waypost drain`` and ``deregister``."""
+
+from contextlib import suppress
+from typing import Any, Final
 
 import click
+import msgspec
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_calls import client_command, in_namespace
+from waypost._cli.describe import details_of
 from waypost._cli.options import duration
+from waypost._cli.overrides import undo_command
 from waypost._cli.terminal import echo, warn
+from waypost._client.registry import core_of
+from waypost._protocol.commands import Deregister
+from waypost._protocol.wire import Inspect, ServiceSummary
+from waypost.errors import Rejected, UnknownInstance, UnknownService
+from waypost.model import InstanceKey
+
+_NO_INCARNATION: Final = 2**53 - 1
+"""An incarnation that no instance has, so that forgetting a crash cannot remove a new instance."""
 
 
-@click.command()
-@click.argument("name")
-@click.argument("instance_id", metavar="ID")
-@client_command("deregister {name}/{instance_id}")
-async def deregister(registry: "waypost.Registry", name: str, instance_id: str) -> None:
-    """Remove an instance from the registry.
+def _target(arguments: dict[str, Any]) -> str:
+    """Name the object of a command for its error message."""
+    return "/".join(filter(None, map(arguments.get, ("name", "instance_id", "host", "machine"))))
 
-    The instance is removed even if another client registered it.
+
+@click.command(short_help="Remove an instance, a retired service or a machine.")
+@click.argument("name", default="")
+@click.argument("instance_id", metavar="[ID]", default="")
+@click.option(
+    "--machine",
+    metavar="NAME",
+    help="Remove an agent's machine and its instances. Stop the agent first, or it adds them "
+    "again. This needs an admin, or the --agent grant for the machine.",
+)
+@client_command(lambda arguments: f"deregister {_target(arguments)}")
+async def deregister(
+    registry: "waypost.Registry", name: str, instance_id: str, machine: str | None
+) -> int:
+    """Remove the instance ID of the service NAME, even if another client registered it.
+
+    Without ID, forget a retired service whose last instance has crashed, so that it is no longer
+    reported as down. The service must have no instances.
 
     \b
-    Exit codes: 0 success, 1 unknown instance.
+    Exit codes: 0 success, 1 unknown instance or machine, 4 the service has instances,
+    5 the service is still down, because it is declared or clients call it.
     """
-    await registry.deregister(name, instance_id)
-    print_result(f"Deregistered {name}/{instance_id}.", "deregistered", name, instance_id)
+    if machine:
+        await core_of(registry).remove_machine(machine)
+        _print(f"Deregistered the machine {machine}.", "deregistered", machine=machine)
+    elif instance_id:
+        await registry.deregister(name, instance_id)
+        _print(f"Deregistered {name}/{instance_id}.", "deregistered", service=name, id=instance_id)
+    elif name:
+        return await _forget_service(registry, name)
+    else:
+        raise click.UsageError("Nothing was named. Pass NAME ID, NAME or --machine.")
+    return exits.OK
 
 
-@click.command(short_help="Stop sending new traffic to an instance.")
-@click.argument("name")
-@click.argument("instance_id", metavar="ID")
+async def _forget_service(registry: "waypost.Registry", name: str) -> int:
+    details = await details_of(registry, name)
+    service = details.health.service
+    if details.health.instances:
+        raise Rejected("The service still has instances. Add the ID of the instance to remove.")
+    words = f"{service} has no instance or crash to remove."
+    if details.crashed_id:
+        # The registry forgets the crash, although it refuses to remove the unknown instance.
+        with suppress(UnknownService, UnknownInstance):
+            await core_of(registry).write(Deregister(name, details.crashed_id, _NO_INCARNATION))
+        details, words = await details_of(registry, name), f"Forgot the crash of {service}."
+    _print(words, "deregistered", service=service, state=details.health.state)
+    if details.health.state != "down":
+        return exits.OK
+    warn(
+        f"{service} is still down. {details.health.why} If it needs no instances, declare it with "
+        "'min_instances = 0'."
+    )
+    return exits.NOT_AS_WANTED
+
+
+def _drain_action(arguments: dict[str, Any]) -> str:
+    verb = "undo the drain of" if arguments["undo"] else "drain"
+    return f"{verb} {_target(arguments)}"
+
+
+@click.command(short_help="Take an instance or a host out of service, or return it.")
+@click.argument("name", default="")
+@click.argument("instance_id", metavar="[ID]", default="")
+@click.option(
+    "--host",
+    metavar="ADDRESS",
+    help="Select all instances that are registered with this host, instead of NAME and ID.",
+)
+@click.option("--reason", default="", help="The reason to show to other operators.")
 @click.option(
     "--deadline",
     type=duration,
     default="10s",
     show_default=True,
-    help="How long to wait for consumers to confirm the drain.",
+    help="How long to wait for consumers to confirm the drain of each instance.",
 )
-@client_command("drain {name}/{instance_id}")
-async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadline: float) -> int:
-    """Stop sending new traffic to an instance, and wait for consumers to confirm the drain.
+@click.option("--undo", is_flag=True, help="Return the instances to service.")
+@click.option(
+    "--overrides",
+    is_flag=True,
+    help="With --undo, also remove the weight and the metadata that an operator has set.",
+)
+@client_command(_drain_action)
+async def drain(
+    registry: "waypost.Registry",
+    name: str,
+    instance_id: str,
+    host: str | None,
+    reason: str,
+    deadline: float,
+    undo: bool,
+    overrides: bool,
+) -> int:
+    """Stop new calls to the instance ID of the service NAME, and wait for consumers to confirm.
+
+    The instance stays drained when it restarts or its machine reboots. The drain ends with --undo,
+    or when the instance has not been registered for 24 hours. A deployment does not need this
+    command, because a provider drains itself when it stops.
 
     The command waits for clients of the native protocol, /api/v1/watch and xDS. It cannot wait for
     clients that poll or cache, such as DNS, Prometheus, Consul, Eureka and Spring clients, so allow
-    extra time for those (see docs/how-to/instances.md). Use 'waypost undrain' to undo the drain.
-
-    A drain ends when the instance is removed. To keep an instance out of use after its provider
-    restarts, use 'waypost override set --maintenance'.
+    extra time for those (see docs/how-to/instances.md).
 
     \b
-    Exit codes: 0 success, 1 unknown instance,
+    Exit codes: 0 success, 1 unknown instance or host,
     5 some consumers did not confirm the drain before the deadline, or a node was unreachable.
     """
-    drained = await registry.drain(name, instance_id, deadline)
+    if host and undo:
+        keys = await _drained_at(registry, host)
+    elif host:
+        keys = await _registered_at(registry, host)
+    elif instance_id:
+        keys = [(name, instance_id)]
+    else:
+        raise click.UsageError("No instance was named. Pass NAME and ID, or --host.")
+    if not undo:
+        return max([await _drain(registry, *key, deadline, reason) for key in keys])
+    for key in keys:
+        await (registry.remove_override if overrides else registry.undrain)(*key)
+        words = f"{'/'.join(key)} is no longer drained by an operator. It gets calls if healthy."
+        _print(words, "undrained", service=key[0], id=key[1])
+    return exits.OK
+
+
+async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
+    body = await core_of(registry).inspect(Inspect("lanes"))
+    lanes = msgspec.json.decode(body, type=list[ServiceSummary])
+    keys = [
+        (each.service, record.instance.id)
+        for each in in_namespace(registry, [*(await registry.services()).services, *lanes])
+        for record in (await registry.resolve(each.service, health="any")).records
+        if record.instance.host == host and not record.site
+    ]
+    if not keys:
+        raise UnknownInstance(
+            "No instance is registered with this host. Use the address that 'waypost describe' "
+            "shows, without the port."
+        )
+    return keys
+
+
+async def _drained_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
+    """Return a host's drained instances, even if they are not running yet."""
+    listed = await registry.overrides()
+    if listed.has_more:
+        raise Rejected("There are too many overrides to search. Pass NAME and ID instead.")
+    visible = in_namespace(registry, listed.overrides)
+    keys = [
+        (each.service, each.id) for each in visible if each.host == host and each.enabled is False
+    ]
+    if not keys:
+        raise UnknownInstance("Nothing is drained on this host. See 'waypost list overrides'.")
+    return keys
+
+
+async def _drain(
+    registry: "waypost.Registry", name: str, instance_id: str, deadline: float, reason: str
+) -> int:
+    drained = await registry.drain(name, instance_id, deadline, why=reason)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
-    print_result(
+    undo = undo_command(registry, await core_of(registry).full_name(name), instance_id)
+    _print(
         f"Drained {name}/{instance_id}, {confirmation}. "
-        "Clients that poll or cache, such as Spring, are not counted "
-        "(see docs/how-to/instances.md).",
+        "Clients that poll or cache, such as Spring, are not counted. "
+        f"The drain outlasts a restart. Undo: {undo}",
         "drained",
-        name,
-        instance_id,
+        service=name,
+        id=instance_id,
         revision=drained.revision,
         watchers=drained.watchers,
         unseen=drained.unseen,
@@ -78,23 +216,8 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
     return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK
 
 
-@click.command()
-@click.argument("name")
-@click.argument("instance_id", metavar="ID")
-@client_command("undrain {name}/{instance_id}")
-async def undrain(registry: "waypost.Registry", name: str, instance_id: str) -> None:
-    """Return a drained instance to service.
-
-    \b
-    Exit codes: 0 success or not drained, 1 unknown instance, 4 the instance is in maintenance.
-    """
-    await registry.undrain(name, instance_id)
-    print_result(f"Returned {name}/{instance_id} to service.", "undrained", name, instance_id)
-
-
-def print_result(words: str, event: str, name: str, instance_id: str, **details: object) -> None:
-    """Print the result as text on a terminal, or as a JSON event otherwise."""
+def _print(words: str, event: str, **details: object) -> None:
     if output.is_for_people():
         echo(words)
     else:
-        output.print_json({"event": event, "service": name, "id": instance_id, **details})
+        output.print_json({"event": event, **details})

@@ -1,36 +1,25 @@
 """The ``waypost list`` command, which has one subcommand for each kind of list."""
 
-from copy import copy
-
 import click
 
 from waypost._cli.allow import list_identities
-from waypost._cli.override import override
-from waypost._cli.rollout import rollout
+from waypost._cli.overrides import list_overrides
+from waypost._cli.rollout import list_rollouts
 from waypost._cli.services import checks, lanes, services
 from waypost._cli.split import list_splits
-from waypost._cli.trust import trust
+from waypost._cli.trust import list_rules
 
 
 @click.group("list", short_help="List services, rollouts, identities and more.")
 def list_group() -> None:
-    """List the objects of one kind.
-
-    The short forms 'waypost services' and 'waypost checks' print the same lists.
-    """
+    """List the objects of one kind."""
 
 
-def _add(name: str, command: click.Command) -> None:
-    listed = copy(command)
-    listed.name, listed.hidden = name, False
-    list_group.add_command(listed)
-
-
-_add("services", services)
-_add("lanes", lanes)
-_add("checks", checks)
-_add("overrides", override.commands["list"])
-_add("splits", list_splits)
-_add("rollouts", rollout.commands["list"])
-_add("identities", list_identities)
-_add("trust-rules", trust.commands["list"])
+list_group.add_command(services)
+list_group.add_command(lanes)
+list_group.add_command(checks)
+list_group.add_command(list_overrides)
+list_group.add_command(list_splits)
+list_group.add_command(list_rollouts)
+list_group.add_command(list_identities)
+list_group.add_command(list_rules)

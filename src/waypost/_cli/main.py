@@ -37,15 +37,11 @@ GROUPS: Final = {
         "resolve": "waypost._cli.resolve:resolve",
         "watch": "waypost._cli.watch:watch",
         "history": "waypost._cli.history:history",
-        "top": "waypost._cli.top:top",
     },
     "Register and steer services": {
         "register": "waypost._cli.run.register:register",
         "deregister": "waypost._cli.instance_state:deregister",
-        "dismiss": "waypost._cli.describe:dismiss",
         "drain": "waypost._cli.instance_state:drain",
-        "undrain": "waypost._cli.instance_state:undrain",
-        "override": "waypost._cli.override:override",
         "split": "waypost._cli.split:split",
         "rollout": "waypost._cli.rollout:rollout",
         "ready": "waypost._cli.ready:ready",
@@ -73,21 +69,12 @@ GROUPS: Final = {
     },
     "Connect other systems": {
         "agent": "waypost._cli.agent:agent",
-        "leave": "waypost._cli.leave:leave",
-        "force-leave": "waypost._cli.leave:force_leave",
         "xds-bootstrap": "waypost._cli.xds_bootstrap:xds_bootstrap",
         "sync": "waypost._cli.sync:sync",
     },
 }
 """The import path of each subcommand, in the groups and the order of ``--help``."""
-ALIASES: Final = {
-    "services": "waypost._cli.services:services",
-    "checks": "waypost._cli.services:checks",
-}
-"""The short forms of commands, which ``--help`` omits."""
-COMMANDS: Final = {
-    name: path for group in GROUPS.values() for name, path in group.items()
-} | ALIASES
+COMMANDS: Final = {name: path for group in GROUPS.values() for name, path in group.items()}
 SERVER_COMMANDS: Final = {
     "serve": "Run a registry node.",
     "agent": "Serve the Consul API, DNS and xDS on this machine.",
@@ -116,7 +103,7 @@ class LazyCommands(click.Group):
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the subcommand names in the order of ``GROUPS``."""
-        return [name for name in COMMANDS if name not in ALIASES]
+        return list(COMMANDS)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write one section of the help for each group."""

@@ -51,7 +51,6 @@ _TOKEN_OPTIONS: Final = "--token-file --output --token-only"
 RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "agent": (Needs("--default-token-from", "--default-token-file"),),
     "allow": (
-        Alone("--list"),
         Excludes("--certificate-name", _TOKEN_OPTIONS),
         Excludes(
             " ".join(f"NAME={name}" for name in WITHOUT_TOKEN),
@@ -65,7 +64,13 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--engine=etcd", "--etcd"),
         Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),
     ),
+    "deregister": (Excludes("--machine", "NAME --namespace"),),
     "doctor": (Excludes("--bundle", "--port --http-port --dns-port"),),
+    "drain": (
+        Excludes("--host", "NAME --overrides"),
+        Excludes("--undo", "--reason --deadline"),
+        Needs("--overrides", "--undo"),
+    ),
     "export": (Excludes("--schema", "--namespace --server --data-dir --secret-file"),),
     "register": (
         Needs("--check-interval --check-timeout", "--check"),

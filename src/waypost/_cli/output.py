@@ -46,7 +46,7 @@ _COLUMNS: Final = (
     "REASON",
 )
 _ALWAYS_SHOWN: Final = 3
-WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
+_WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
 """The columns that are never wrapped, because users copy their values into other commands."""
 _FOLDED_CHARS_MIN: Final = 10
 """The minimum width of a wrapped column. Narrower columns are hard to read."""
@@ -114,7 +114,7 @@ def print_table(
     else:
         table = Table(box=box.SIMPLE_HEAD, header_style="bold", pad_edge=False, show_edge=False)
         for heading, width in zip_longest(headings, widths or ()):
-            table.add_column(heading, width=width, no_wrap=heading in WHOLE, overflow="fold")
+            table.add_column(heading, width=width, no_wrap=heading in _WHOLE, overflow="fold")
         for row in cells:
             table.add_row(*row)
         console.print(table)
@@ -135,7 +135,7 @@ def _widths(
         word = max((cell_len(word) for text in texts for word in text.split()), default=0)
         least = max(_FOLDED_CHARS_MIN, min(word, _WORD_CHARS_MAX))
         wanted.append(full)
-        widths.append(full if heading in WHOLE else min(full, least))
+        widths.append(full if heading in _WHOLE else min(full, least))
     spare = available - sum(widths) - _GAP_CHARS * (len(widths) - 1)
     for _ in range(spare):
         if wrapped := [place for place, width in enumerate(widths) if width < wanted[place]]:

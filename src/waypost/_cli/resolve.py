@@ -40,6 +40,7 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, is_resolvable, lane_name, v
     "--tag", "tags", multiple=True, help="Only show instances with this tag. Can be repeated."
 )
 @click.option("--zone", default="", help="Only show instances in this zone.")
+@click.option("--version", default="", help="Only show this version, even if it gets no calls.")
 @click.option(
     "--lane",
     default="",
@@ -93,7 +94,13 @@ async def resolve(
 
         if at_ms > (time.time() + 1) * 1000:
             raise click.UsageError("The time given for --at is in the future. Specify a past time.")
-        query = Query(conditions["health"], conditions["tags"], conditions["zone"], meta=dict(meta))
+        query = Query(
+            conditions["health"],
+            conditions["tags"],
+            conditions["zone"],
+            conditions["version"],
+            dict(meta),
+        )
         await print_service_at(registry, name, at_ms, query)
         return
     if lane:

@@ -223,7 +223,7 @@ async def status(registry: "waypost.Registry", name: str, wait: bool) -> int:
     return await _show(registry, await registry.rollout(name), follows=wait)
 
 
-@rollout.command("list", hidden=True, short_help="List the latest rollout of each service.")
+@click.command("rollouts", short_help="List the latest rollout of each service.")
 @client_command("list the rollouts")
 async def list_rollouts(registry: "waypost.Registry") -> None:
     """List the latest rollout of each service, beginning with the active ones."""

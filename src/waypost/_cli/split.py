@@ -37,14 +37,12 @@ def _share(text: str) -> tuple[str, float]:
 
 
 def _action(arguments: dict[str, Any]) -> str:
-    if not arguments["name"]:
-        return "list the splits"
     verb = "remove" if arguments["remove"] else "set" if arguments["shares"] else "get"
     return f"{verb} the split of {arguments['name']}"
 
 
 @click.command(short_help="Split a service's traffic between its versions.")
-@click.argument("name", default="")
+@click.argument("name")
 @click.argument("shares", type=_share, nargs=-1, metavar="[VERSION=PERCENT]...")
 @click.option(
     "--remove", is_flag=True, help="Remove the split, so that calls follow the instances."
@@ -69,15 +67,12 @@ async def split(
     \b
     Exit codes: 0 success, 4 a rollout is in progress.
     """
-    if remove and (shares or not name):
+    if remove and shares:
         raise click.UsageError("--remove takes only a service name. Give NAME and no shares.")
     if len(dict(shares)) < len(shares):
         raise click.UsageError("A version has two shares. Name each version once.")
     if re.search(r"=[0-9.]+%?$", name) and not remove:
         raise click.UsageError(f"{name!r} is not a service name. Give NAME before the shares.")
-    if not name:
-        await _list(registry)
-        return
     if shares:
         await registry.split(name, dict(shares))
     elif remove:
@@ -85,14 +80,10 @@ async def split(
     await _show(registry, name)
 
 
-@click.command()
+@click.command("splits")
 @client_command("list the splits")
 async def list_splits(registry: "waypost.Registry") -> None:
     """List the splits of all services."""
-    await _list(registry)
-
-
-async def _list(registry: "waypost.Registry") -> None:
     listed = await registry.splits()
     listed = msgspec.structs.replace(listed, splits=in_namespace(registry, listed.splits))
     if not output.is_for_people():

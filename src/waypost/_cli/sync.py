@@ -45,7 +45,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
     help="The target registry. [default: $WAYPOST]",
 )
 @click.option(
-    "--both-ways", "--both", is_flag=True, help="Also copy instances from the target to the source."
+    "--both-ways", is_flag=True, help="Also copy instances from the target to the source."
 )
 @click.option(
     "--service",

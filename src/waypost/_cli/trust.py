@@ -141,7 +141,7 @@ def add(
     )
 
 
-@trust.command("list", hidden=True, short_help="List the trust rules.")
+@click.command("trust-rules", short_help="List the trust rules.")
 @server_option
 @json_option
 def list_rules(server: str) -> int | None:

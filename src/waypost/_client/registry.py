@@ -55,19 +55,18 @@ from waypost._protocol.commands import (
     OperatorValues,
     Override,
     OverrideField,
-    SetHealth,
     SetRouting,
 )
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
+from waypost._protocol.overrides import OverrideList
 from waypost._protocol.queries import select
 from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
 from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
 from waypost._protocol.unconfirmed import is_awaited
 from waypost._protocol.wire import ServiceSummary
-from waypost.errors import Invalid, Unavailable, UnknownInstance, WaypostError
+from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,
     TTL_MS_DEFAULT,
@@ -292,24 +291,26 @@ class Registry:
 
     @on_client_loop
     async def drain(
-        self, service: ServiceName, id: str, deadline: float = 10.0
+        self, service: ServiceName, id: str, deadline: float = 10.0, *, why: str = ""
     ) -> provider_wire.Drained:
         """Stop new calls to an instance, and wait until all watching consumers have confirmed.
 
         Consumers that poll or cache, such as DNS and Spring clients, are not counted. The instance
-        stays registered, and ``undrain`` reverses the drain.
+        stays drained when it restarts, until ``undrain`` or until it has been unregistered for 24
+        hours. A provider that is about to stop calls ``Registration.drain`` instead.
 
         Args:
             service: The service name.
             id: The instance id.
             deadline: The maximum time to wait for confirmations, in seconds.
+            why: The reason to show to other operators, with at most 480 characters.
 
         Returns:
             The result, whose ``unseen`` field counts the consumers that had not confirmed by the
             deadline. Its ``unreached`` field names the nodes whose consumers could not be asked.
 
         Raises:
-            Invalid: The service name, the id or the deadline is invalid.
+            Invalid: An argument is invalid.
             UnknownService: The service has no instances.
             UnknownInstance: The service has no instance with this id.
             Denied: The token may not drain this instance.
@@ -317,37 +318,27 @@ class Registry:
         """
         service = self._own_service(service, id)
         validate_instance_id(id)
-        return await self._session.drain(await self._core.full_name(service), id, deadline)
+        validate_types(why=why)
+        return await self._session.drain(await self._core.full_name(service), id, deadline, why=why)
 
     @on_client_loop
     async def undrain(self, service: ServiceName, id: str) -> None:
-        """Let a drained instance receive calls again.
+        """End an operator's drain. The instance does not have to be registered.
 
-        This has no effect if the instance is not draining.
+        A provider's own drain stays in effect, because the provider may be stopping.
 
         Args:
             service: The service name.
             id: The instance id.
 
         Raises:
-            Invalid: The service name is malformed.
-            UnknownInstance: The service has no instance with this id.
+            Invalid: The service name or the id is malformed.
+            UnknownService: The service has no instances, and there is no such drain.
+            UnknownInstance: Neither an instance nor a drain has this id.
             Denied: The token may not change this instance.
-            Rejected: The instance is in maintenance. Use ``remove_override`` instead.
             Unavailable: The registry did not respond in time.
         """
-        service = self._own_service(service, id)
-        found = [each for each in await self._records_here(service) if each.instance.id == id]
-        if not found:
-            raise UnknownInstance(f"Service {service} has no instance {id!r}.")
-        if found[0].health != "draining":
-            return
-        refuse_undrain_in_maintenance(found[0])
-        desired = self._session.desired_state.find(found[0].instance.service, id)
-        if desired is not None:
-            await Registration(self._session, desired).set_health("passing")
-        else:
-            await self._core.write(SetHealth(service, id, "passing"))
+        await self.remove_override(self._own_service(service, id), id, "enabled")
 
     @on_client_loop
     async def override(
@@ -356,8 +347,6 @@ class Registry:
         id: str,
         *,
         weight: float | None = None,
-        enabled: bool | None = None,
-        why: str = "",
         meta: Mapping[str, str] | None = None,
     ) -> None:
         """Replace a provider's values with values that outlive a restart of the provider.
@@ -368,9 +357,6 @@ class Registry:
             service: The service name.
             id: The instance id.
             weight: The weight, from 0 to 65535.
-            enabled: False puts the instance into maintenance, so that it receives no new calls.
-                True ends a drain, and enables a Nacos provider that registers as disabled.
-            why: The reason for the maintenance, with at most 480 characters.
             meta: The pairs to add to the provider's metadata.
 
         Raises:
@@ -380,11 +366,9 @@ class Registry:
             Denied: The token may not change this instance.
             Unavailable: The registry did not respond in time.
         """
-        validate_types(weight=weight, enabled=enabled, why=why)
+        validate_types(weight=weight)
         validate_instance_id(id)
-        values = OperatorValues(
-            None if weight is None else float(weight), enabled, validate_meta(meta), why
-        )
+        values = OperatorValues(None if weight is None else float(weight), meta=validate_meta(meta))
         await self._core.write(Override(service, id, values))
 
     @on_client_loop
@@ -696,24 +680,6 @@ class Registry:
         in_lane = name_in_lane(service)
         desired = self._session.desired_state.find(self._namespace.full_name(in_lane), id)
         return service if desired is None else in_lane
-
-    async def _records_here(self, service: ServiceName) -> Sequence[Record]:
-        """Return the service's instances in the local site, using a linearizable read.
-
-        Remote sites are not contacted.
-        """
-        if self._core.site_names is None:
-            await self._core.learn_site_names(self._timeout_s)
-        if not self._core.site_names:
-            return (await self.resolve(service, health="any", consistency="linearizable")).records
-        # Do a linearizable read first, only to ensure that the next read sees all earlier writes.
-        # Discard the result, because "service.site" could also be the name of an unrelated service.
-        await self.resolve(f"{service}.{self._core.site_names[0]}", consistency="linearizable")
-        try:
-            records = (await self.resolve(service, health="any")).records
-        except MissingSites:
-            return []
-        return [record for record in records if not record.site]
 
     async def report_load(self, measure: Callable[[], LoadReport | None]) -> None:
         """Report an instance's load periodically, until canceled or until the client is closed.

@@ -202,10 +202,11 @@ class ClientSession:
         incarnation: int = 0,
         *,
         is_stopping: bool = False,
+        why: str | None = None,
     ) -> provider_wire.Drained:
         """Drain an instance. A nonzero ``incarnation`` must match the registered incarnation."""
         request = provider_wire.Drain(
-            service, instance_id, round(deadline_s * 1000), incarnation, is_stopping
+            service, instance_id, round(deadline_s * 1000), incarnation, is_stopping, why
         )
         body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
         drained = provider_wire.decode_drained(body)

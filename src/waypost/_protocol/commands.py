@@ -96,6 +96,8 @@ class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The reason why ``enabled`` is False. It is set and reset together with ``enabled``."""
     is_down: bool = False
     """Whether Eureka clients see the maintenance as DOWN instead of OUT_OF_SERVICE."""
+    is_lasting: bool = False
+    """Whether the values outlive their instance for long enough to reboot its machine."""
 
 
 OverrideField = Literal["weight", "enabled", "meta"]

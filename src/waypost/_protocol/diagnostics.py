@@ -1,4 +1,4 @@
-"""Response types for the diagnostic requests of ``waypost history`` and ``waypost top``."""
+"""Response types for the diagnostic requests of the command line and the console."""
 
 from typing import Final, Literal
 

@@ -4,10 +4,9 @@ from typing import Final
 
 import msgspec
 
-from waypost.errors import Rejected
-from waypost.model import Cause, InstanceId, Record, ServiceName
+from waypost.model import Cause, InstanceId, ServiceName
 
-WHY_OPERATOR: Final = "disabled by an operator"
+WHY_OPERATOR: Final = "drained by an operator"
 REASON_CHARS_MAX: Final = 480
 """The maximum length of an operator's reason, which must fit in a record after the prefix."""
 
@@ -19,12 +18,14 @@ class InstanceOverride(msgspec.Struct, frozen=True):
     """The name of the service."""
     id: InstanceId
     """The id of the instance."""
+    host: str
+    """The host with which the instance was last registered."""
     weight: float | None
     """The weight to use instead of the provider's."""
     enabled: bool | None
-    """False if the instance is in maintenance."""
+    """False if an operator has drained the instance."""
     why: str
-    """The reason for the maintenance."""
+    """The reason for the drain."""
     meta: dict[str, str]
     """The pairs that are added to the provider's metadata."""
     expires_in_ms: int | None
@@ -46,15 +47,5 @@ def maintenance_why(reason: str) -> str:
 
 
 def is_maintenance(cause: Cause) -> bool:
-    """Return True if a record with this cause was disabled by an operator."""
+    """Return True if a record with this cause was drained by an operator."""
     return cause in ("maintenance", "maintenance_down")
-
-
-def refuse_undrain_in_maintenance(record: Record) -> None:
-    """Raise ``Rejected`` if an undrain would not return an instance to service."""
-    if is_maintenance(record.cause):
-        instance = record.instance
-        raise Rejected(
-            f"The instance is in maintenance ({record.why}). End the maintenance with 'waypost "
-            f"override remove {instance.service} {instance.id} --maintenance'."
-        )

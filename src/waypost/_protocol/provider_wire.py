@@ -72,6 +72,8 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The incarnation number that the instance must have, or 0 to skip this check."""
     is_stopping: bool = False
     """True to skip the wait if no other instance can take the calls, which fail until a restart."""
+    why: str | None = None
+    """The reason for an operator's drain, which outlasts a restart, or None for a provider's."""
 
 
 class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -413,7 +413,6 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     what: Literal[
         "history",
         "at",
-        "overview",
         "services",
         "keys",
         "overrides",

@@ -40,7 +40,7 @@ def test_every_node_counts_each_call_once_and_shows_the_unaccounted_share(tmp_pa
         }
 
         def is_shown() -> bool:
-            current = json.loads(cluster.run("top", "orders"))["current"]
+            current = json.loads(cluster.run("describe", "orders"))["traffic"]
             return current is not None and {key: current[key] for key in expected} == expected
 
         for first, second in combinations(cluster.nodes, 2):

@@ -167,7 +167,9 @@ def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> N
 
     with setup.load():
         # The gateway is a witness only if it has reported before the rollout.
-        poll_until(lambda: json.loads(setup.cluster.run("top", "orders"))["current"], "a report")
+        poll_until(
+            lambda: json.loads(setup.cluster.run("describe", "orders"))["traffic"], "a report"
+        )
         setup.cluster.run("rollout", "orders", "--to", "2", "--steps", "10,100", "--no-wait")
         poll_until(
             lambda: setup.rollout()["state"] == "rolled_back",

@@ -34,8 +34,8 @@ def admin_at(cluster: SecuredCluster, node: str) -> str:
 def traffic_of(cluster: SecuredCluster, service: str = "orders") -> dict[str, Any]:
     """Return the traffic of a service as node c knows it."""
     traffic: dict[str, Any] = json.loads(
-        cluster.run("top", service, "--server", admin_at(cluster, "c"))
-    )
+        cluster.run("describe", service, "--server", admin_at(cluster, "c"))
+    )["traffic_details"]
     return traffic
 
 

@@ -4,7 +4,6 @@ import json
 import socket
 import urllib.request
 
-from tests.support.ports import free_port
 from tests.support.processes import FREE_API_PORTS, Cli
 
 
@@ -20,20 +19,15 @@ def test_agent_serves_under_the_host_name_until_stopped(cli: Cli) -> None:
     assert "WARNING" not in result.err
 
 
-def test_leave_stops_the_agent_and_force_leave_removes_a_dead_one(cli: Cli) -> None:
+def test_machine_of_a_stopped_agent_is_deregistered(cli: Cli) -> None:
     with cli.serve() as node:
-        port = str(free_port())  # The second "leave" must not reach the agent of another test.
-        options = "--name", "m1", "--http-port", port, "--dns-port", "0"
-        with cli.start("agent", *options, server=node.address) as agent:
-            agent.read_json()
-            assert cli.spawn("leave", "--http-port", port, server=node.address).code == 0
-            assert agent.wait().code == 0
-        assert cli.spawn("leave", "--http-port", port, server=node.address).code == 3
         with cli.start("agent", "--name", "m2", *FREE_API_PORTS, server=node.address) as agent:
             agent.read_json()
             agent.stop()
 
-        results = [cli.spawn("force-leave", m, server=node.address) for m in ("m1", "m2", "m2")]
+        results = [
+            cli.spawn("deregister", "--machine", m, server=node.address) for m in ("m1", "m2", "m2")
+        ]
 
     assert [each.code for each in results] == [1, 0, 1]
 

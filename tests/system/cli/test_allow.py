@@ -39,13 +39,13 @@ def test_connection_string_from_allow_is_enough_to_connect(
     file = cli.directory / "orders"
     file.write_text(allowed.out)
 
-    assert cli.run("services", server=f"@{file}").code == 0
+    assert cli.run("list", "services", server=f"@{file}").code == 0
     refused = cli.run("cluster", "status", server=f"@{file}")
     assert refused.code == 4
     assert "'orders' lacks permission to " in refused.err
-    assert cli.run("services", server=open_server).code == 4
+    assert cli.run("list", "services", server=open_server).code == 4
     assert cli.run("secure", "--back", server=admin).json["enforced"] is False
-    assert cli.run("services", server=open_server).code == 0
+    assert cli.run("list", "services", server=open_server).code == 0
 
 
 def test_redirected_allow_warns_that_it_prints_no_new_token(cli: Cli, admin: str) -> None:
@@ -68,13 +68,13 @@ def test_allow_is_idempotent_and_changes_need_replace(cli: Cli, admin: str) -> N
     other = cli.run("allow", "ci", "--register", "x", server=admin)
     assert (other.code, "--replace" in other.err) == (4, True)
     assert cli.run("allow", "ci", "--register", "x", "--replace", server=admin).code == 0
-    (_, ci) = cli.run("allow", "--list", server=admin).json["identities"]
+    (_, ci) = cli.run("list", "identities", server=admin).json["identities"]
     assert (ci["name"], ci["grants"]["register"], ci["tokens"]) == ("ci", ["x"], 1)
 
 
 def test_expiry_of_an_existing_identity_is_set_or_refused(cli: Cli, admin: str) -> None:
     def left_ms() -> int:
-        return int(cli.run("allow", "--list", server=admin).json["identities"][1]["ends_in_ms"])
+        return int(cli.run("list", "identities", server=admin).json["identities"][1]["ends_in_ms"])
 
     token = cli.run("allow", "ci", server=admin).out
     refused = cli.run("allow", "ci", "--expires", "1h", server=admin)
@@ -86,21 +86,21 @@ def test_expiry_of_an_existing_identity_is_set_or_refused(cli: Cli, admin: str) 
         assert (hours - 1) * 3_600_000 < left_ms() <= hours * 3_600_000
         for repeated in command, (*command, "--replace"), ("allow", "ci", "--replace"):
             assert cli.run(*repeated, server=admin).json["event"] == "unchanged"
-    assert cli.run("services", server=token).code == 0
+    assert cli.run("list", "services", server=token).code == 0
     assert cli.run("allow", "ci", "--expires", "0", server=admin).code == 64
 
 
 def test_expiry_survives_a_rotation_and_ends_with_a_warning(cli: Cli, admin: str) -> None:
     cli.run("allow", "ci", "--expires", "10m", server=admin)
     cli.run("rotate", "ci", server=admin)
-    assert "in 10 min" in cli.show("allow", "--list", server=admin).out
+    assert "in 10 min" in cli.show("list", "identities", server=admin).out
     assert " min. Run 'waypost rotate ci'" in cli.run("status", server=admin).out
 
     (file := cli.directory / "token").write_text(TOKEN)
     command = "allow", "ci", "--replace", "--token-file", str(file)
     assert "no longer expires" in cli.run(*command, server=admin).err
     cli.run("rotate", "ci", server=admin)
-    assert cli.run("allow", "--list", server=admin).json["identities"][1]["ends_in_ms"] == -1
+    assert cli.run("list", "identities", server=admin).json["identities"][1]["ends_in_ms"] == -1
 
 
 def test_comma_separated_services_are_refused(cli: Cli, admin: str) -> None:
@@ -121,7 +121,7 @@ def test_key_grants_cover_single_keys_or_prefixes(cli: Cli, admin: str) -> None:
 
     assert cli.run("allow", "ci", *grants, server=admin).code == 0
 
-    (_, ci) = cli.run("allow", "--list", server=admin).json["identities"]
+    (_, ci) = cli.run("list", "identities", server=admin).json["identities"]
     assert ci["grants"]["keys"] == ["ci/*"]
     assert ci["grants"]["keys_read"] == ["Shared", "a*"]
     assert ci["grants"]["register"] == []
@@ -130,7 +130,7 @@ def test_key_grants_cover_single_keys_or_prefixes(cli: Cli, admin: str) -> None:
 def test_list_shows_the_agent_grant(cli: Cli, admin: str) -> None:
     assert cli.run("allow", "web", "--agent", "web-*", server=admin).code == 0
 
-    (_, web) = cli.run("allow", "--list", server=admin).json["identities"]
+    (_, web) = cli.run("list", "identities", server=admin).json["identities"]
     assert grants_text(Grants(**web["grants"])) == "run the agent of web-*"
 
 
@@ -182,8 +182,11 @@ def test_data_directory_access_recovers_from_lost_admin_tokens(
         allowed = cli.run("allow", "ann", "--admin", *operator)
         assert "#" in allowed.out  # With a fingerprint, clients use TLS.
 
-        assert cli.run("services", server=allowed.out.strip().removeprefix("WAYPOST=")).code == 0
-        assert cli.run("services", server=key).code == 4
+        assert (
+            cli.run("list", "services", server=allowed.out.strip().removeprefix("WAYPOST=")).code
+            == 0
+        )
+        assert cli.run("list", "services", server=key).code == 4
         assert (tmp_path / "data" / "waypost.sock").stat().st_mode & 0o77 == 0
 
 
@@ -258,7 +261,7 @@ def test_viewer_reads_the_audit_log(cli: Cli, admin: str) -> None:
     viewer = cli.run("allow", "vic", "--viewer", server=admin).out.strip()
     assert cli.run("secure", "--enforce", server=admin).code == 0
 
-    assert cli.run("allow", "--list", server=viewer).code == 0
+    assert cli.run("list", "identities", server=viewer).code == 0
     assert cli.run("revoke", "ann", server=viewer).code == 4
     # The request passes the permission check, but this node has no files to read.
     assert "has no audit log" in cli.run("audit", server=viewer).err

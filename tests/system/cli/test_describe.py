@@ -1,4 +1,4 @@
-"""Tests for ``waypost describe`` and ``waypost dismiss``, and for the crashes that they show."""
+"""Tests for ``waypost describe``, and for the crashes that it shows."""
 
 import json
 import signal
@@ -72,7 +72,7 @@ def test_program_that_ends_unasked_and_unsuccessfully_has_crashed(
     expected = ("down", f"crashed: the program {why}") if why else ("absent", "deregistered")
     assert outcome(cli, admin, name) == expected
     assert (f"{name} is down" in cli.run("list", "services", server=admin).err) == bool(why)
-    assert cli.run("dismiss", name, server=admin).code == 0
+    assert cli.run("deregister", name, server=admin).code == 0
     assert describe(cli, admin, name)["state"] == "absent"
 
 
@@ -134,7 +134,7 @@ def test_description_shows_what_the_token_may_see(cli: Cli, admin: str, tmp_path
     assert "Did you mean 'orders'?" in cli.run("rollout", "status", "order", server=admin).err
     assert cli.run("describe", "mail", server=reader).code == 4
     assert cli.run("describe", "unknown", server=admin).code == 1
-    assert cli.run("dismiss", "mail", server=admin).code == 5
+    assert cli.run("deregister", "mail", server=admin).code == 5
     listed = json.loads(cli.run("list", "services", server=admin).out)["services"]
     assert {"mail": "down", "orders": "degraded"}.items() <= {
         each["service"]: each["state"] for each in listed

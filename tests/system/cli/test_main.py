@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import server_in_thread
 from tests.support.processes import Cli, NodeProcess
 from waypost import __version__
-from waypost._cli.main import ALIASES, COMMANDS, GROUPS
+from waypost._cli.main import COMMANDS, GROUPS
 
 HEAVY = ("asyncio", "httptools", "starlette", "httpx2", "rich", "uvloop", "msgspec")
 
@@ -51,7 +50,7 @@ def test_help_lists_every_command(cli: Cli) -> None:
 
     assert result.code == 0
     assert [title for title in GROUPS if f"\n{title}:\n" not in result.out] == []
-    assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set(ALIASES)
+    assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set()
 
 
 @pytest.mark.parametrize(("group", "command"), [((), "serve"), (("cluster",), "status")])
@@ -87,7 +86,7 @@ def test_usage_error_is_one_line_on_stderr(cli: Cli, arguments: tuple[str, ...])
 
 
 def test_unreachable_registry_error_has_address_and_remedy(cli: Cli) -> None:
-    result = cli.run("services", server="127.0.0.1:1")
+    result = cli.run("list", "services", server="127.0.0.1:1")
 
     assert result.code == 3
     assert result.err.startswith("waypost: Cannot list the services at 127.0.0.1:1. ")
@@ -95,7 +94,7 @@ def test_unreachable_registry_error_has_address_and_remedy(cli: Cli) -> None:
 
 
 def test_json_option_formats_errors_as_json(cli: Cli) -> None:
-    result = cli.run("services", "--json", server="127.0.0.1:1")
+    result = cli.run("list", "services", "--json", server="127.0.0.1:1")
 
     assert result.code == 3
     assert result.error["code"] == "unavailable"
@@ -118,26 +117,6 @@ def test_node_serves_with_closed_standard_streams(cli: Cli, tmp_path: Path) -> N
         )
 
         assert node.stop().code == 0
-
-
-@pytest.mark.parametrize(
-    ("kind", "other_spelling"),
-    [
-        ("services", "services"),
-        ("splits", "split"),
-        ("rollouts", "rollout list"),
-        ("overrides", "override list"),
-        ("identities", "allow --list"),
-        ("trust-rules", "trust list"),
-    ],
-)
-def test_each_list_keeps_its_other_spelling(cli: Cli, kind: str, other_spelling: str) -> None:
-    with server_in_thread() as thread:
-        server = ("--server", thread.server.native_address)
-        listed, other = cli.run("list", kind, *server), cli.run(*other_spelling.split(), *server)
-
-    assert listed.code == other.code == 0
-    assert json.loads(listed.out).keys() == json.loads(other.out).keys()
 
 
 def test_bash_completes_subcommands() -> None:

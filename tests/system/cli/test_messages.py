@@ -45,8 +45,8 @@ def test_mistyped_service_or_id_gets_a_suggestion(
     for arguments in ("resolve paymnets", "drain paymnets p-one", "deregister paymnets p-one"):
         refused = cli.run(*arguments.split(), server=server)
         assert (refused.code, "Did you mean 'payments'?" in refused.err) == (1, True), refused
-    for operation in ("drain", "undrain", "deregister"):
-        refused = cli.run(operation, "payments", "p-oen", server=server)
+    for operation in ("drain", "drain --undo", "deregister"):
+        refused = cli.run(*operation.split(), "payments", "p-oen", server=server)
         assert (refused.code, "Did you mean 'p-one'?" in refused.err) == (1, True), refused
 
 
@@ -79,7 +79,7 @@ def test_unusable_path_is_reported_without_a_traceback(
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
 def test_full_disk_for_stdout_is_reported(cli: Cli, server: str) -> None:
     with open("/dev/full", "w") as full:
-        result = cli.spawn("services", server=server, stdout=full)
+        result = cli.spawn("list", "services", server=server, stdout=full)
 
     assert "Traceback" not in result.err
     assert "no space left on device" in result.err.lower()
@@ -104,7 +104,7 @@ def test_addresses_are_never_truncated(
 def test_last_change_is_shown_as_a_time(cli: Cli, server: str, registry: BlockingRegistry) -> None:
     registry.register("timed", id="t1", host="127.1.0.1", port=1, ttl=0)
 
-    lines = cli.show("services", server=server).out.splitlines()
+    lines = cli.show("list", "services", server=server).out.splitlines()
 
     assert lines[0].split()[-3:] == ["MINIMUM", "LAST", "CHANGE"]
     (timed,) = [line.split() for line in lines if line.startswith("timed")]

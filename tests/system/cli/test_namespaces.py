@@ -30,14 +30,15 @@ def test_namespace_qualifies_names_and_filters_lists(cli: Cli, admin: str) -> No
     prod = "--namespace", "prod"
     assert cli.spawn("register", "ratings", *PERMANENT, "--id", "p", *prod, server=admin).code == 0
     for namespace, instance_id in ("staging", "s"), ("prod", "p"):
-        for change in "split ratings 1=100", f"override set ratings {instance_id} --weight 2":
+        for change in "split ratings 1=100", f"drain ratings {instance_id}":
             assert cli.run(*change.split(), "--namespace", namespace, server=admin).code == 0
 
-    for command in "list services", "list splits", "list overrides", "history", "top":
+    for command in "list services", "list splits", "list overrides", "history":
         only_prod = cli.run(*command.split(), *prod, server=admin).out
         assert ("prod/ratings" in only_prod, "staging/" in only_prod) == (True, False), command
         both = cli.run(*command.split(), "--namespace", "/", server=admin).out
         assert ("prod/ratings" in both, "staging/ratings" in both) == (True, True), command
+    assert cli.run("drain", "--undo", "ratings", "p", *prod, server=admin).code == 0
     with cli.start("watch", *prod, server=admin) as watch:
         assert [each["id"] for each in watch.read_json()["instances"]] == ["p"]
     assert cli.run("resolve", "ratings", server=staging).json["service"] == "staging/ratings"

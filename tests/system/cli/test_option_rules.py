@@ -24,18 +24,17 @@ serve: --config --name --memory --host --native-port --http-port --insecure --cl
     --accept-data-loss --verbose --quiet
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
     --tokens-from --xds-port --check-allow --public-name --verbose --namespace
-leave: --http-port
 register: --port --host --id --weight --tag --meta --zone --version --ttl --drain
     --check --check-interval --check-timeout --mcp --a2a --load-from --lane
 run: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
     --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from --lane
 resolve: --one --policy --health --tag --zone --meta --consistency --max-stale --at --lane
+    --version
 list services: --site
 watch: --exec
 history: --id --since --limit
-drain: --deadline
-override remove: --weight --maintenance --meta
-override set: --weight --maintenance --meta
+drain: --deadline --host --reason --undo --overrides
+deregister: --machine
 split: --remove
 rollout start: --to --steps --hold --require-evidence --max-error-increase --max-slowdown --warm-up
     --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
@@ -47,7 +46,7 @@ export: --schema
 ui: --port
 allow: --anyway --lanes --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
-    --expires --certificate-name --replace --list --token-file --output --token-only
+    --expires --certificate-name --replace --token-file --output --token-only
 rotate: --anyway --old --token-file --output --token-only
 revoke: --yes
 trust add: --issuer --audience --claim --subject --lowercase-name --register --resolve --operate
@@ -64,7 +63,7 @@ cluster secret: --output
 cluster switch: --engine --etcd --etcd-prefix --anyway
 snapshot restore: --name --revoke-all
 snapshot save: --http --stale
-sync: --from --to --both --service --hold --dry-run --from-token-file --to-token-file --from-ca
+sync: --from --to --both-ways --service --hold --dry-run --from-token-file --to-token-file --from-ca
     --to-ca --ready-file --verbose
 doctor: --bundle --cluster --port --http-port --dns-port
 xds-bootstrap: --language --zone --id --tls --namespace
@@ -105,7 +104,7 @@ def test_rules_name_only_existing_options() -> None:
 @pytest.mark.parametrize(
     ("line", "ignored"),
     [
-        ("allow --list --admin", "--admin"),
+        ("drain web w1 --undo --reason disk", "--reason"),
         ("allow anyone --expires 1h", "--expires"),
         ("allow a --certificate-name a.example --token-only", "--token-only"),
         ("audit --compare --by ann", "--by"),
@@ -130,7 +129,7 @@ def test_option_without_an_effect_is_refused(cli: Cli, line: str, ignored: str) 
 
 
 def test_variable_for_all_commands_conflicts_with_nothing(cli: Cli) -> None:
-    result = cli.run("services", "--data-dir", str(cli.directory), server="127.0.0.1:1")
+    result = cli.run("list", "services", "--data-dir", str(cli.directory), server="127.0.0.1:1")
 
     assert "socket" in result.err
 

@@ -385,15 +385,15 @@ def test_check_options_add_health_checks(cli: Cli, server: str, registry: Blocki
     poll_until(
         lambda: all(state.output for state in registry.checks("dead").checks), "every check has run"
     )
-    shown = cli.run("checks", "dead", server=server).json
+    shown = cli.run("list", "checks", "dead", server=server).json
     assert [(each["check"]["id"], each["status"]) for each in shown["checks"]] == [
         ("grpc", "critical"),
         ("http", "critical"),
     ]
     assert "connection refused" in shown["checks"][1]["output"]
-    output = cli.show("checks", "dead", server=server).out
+    output = cli.show("list", "checks", "dead", server=server).out
     assert "connection refused" in " ".join(output.split())
-    assert "has no health checks" in cli.show("checks", "none", server=server).out
+    assert "has no health checks" in cli.show("list", "checks", "none", server=server).out
     (record,) = registry.resolve("dead", health="any").records
     assert (record.health, record.why) == ("critical", "check 'grpc' is critical")
 

@@ -15,7 +15,7 @@ def test_services_prints_counts_as_json(cli: Cli, server: str, registry: Blockin
     registry.register("counted", id="c1", host="127.1.0.1", port=1, ttl=0)
     registry.register("counted", id="c2", host="127.1.0.1", port=2, ttl=0, health="critical")
 
-    listed = cli.run("services", server=server)
+    listed = cli.run("list", "services", server=server)
 
     assert listed.code == 0
     assert set(listed.json) == {"revision", "age_ms", "source", "services"}
@@ -29,7 +29,7 @@ def test_services_are_a_table_on_a_terminal(
 ) -> None:
     registry.register("tabled", id="t1", host="127.1.0.1", port=1, ttl=0)
 
-    listed = cli.show("services", server=server)
+    listed = cli.show("list", "services", server=server)
 
     assert listed.code == 0
     assert listed.out.split()[:4] == ["SERVICE", "STATE", "INSTANCES", "USABLE"]
@@ -40,8 +40,8 @@ def test_services_are_a_table_on_a_terminal(
 
 def test_empty_registry_is_reported_as_empty(cli: Cli) -> None:
     with cli.serve() as node:
-        assert cli.run("services", server=node.address).json["services"] == []
-        assert "No service" in cli.show("services", server=node.address).out
+        assert cli.run("list", "services", server=node.address).json["services"] == []
+        assert "No service" in cli.show("list", "services", server=node.address).out
 
 
 def test_status_prints_json(cli: Cli, server: str) -> None:
@@ -107,38 +107,43 @@ def test_undrain_restores_a_drained_instance(
     assert registry.resolve("back").records == ()
 
     for _ in range(2):  # The command is idempotent.
-        result = cli.run("undrain", "back", "b1", server=server)
+        result = cli.run("drain", "--undo", "back", "b1", server=server)
         assert (result.code, result.json["event"]) == (0, "undrained")
-    cli.run("undrain", "back", "b2", server=server)
+    cli.run("drain", "--undo", "back", "b2", server=server)
 
     assert [each.id for each in registry.resolve("back").instances] == ["b1"]
-    assert cli.run("undrain", "back", "b3", server=server).code == 1
+    assert cli.run("drain", "--undo", "back", "b3", server=server).code == 1
 
 
-def test_override_is_set_listed_and_removed(
+def test_overrides_are_shown_with_the_command_that_undoes_them(
     cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
+    def undo() -> None:
+        screen = cli.show("describe", "tuned", server=server).out
+        command = screen.partition("Undo: waypost ")[2].splitlines()[0]
+        assert cli.run(*command.split(), server=server).code == 0
+
     def state() -> tuple[str, float | None]:
         (record,) = registry.resolve("tuned", health="any").records
         return record.health, record.instance.weight
 
     registry.register("tuned", id="t1", host="127.1.0.1", port=1, ttl=0)
-    values = "--weight", "3", "--maintenance", "new disk"
-    assert cli.run("override", "set", "tuned", "t1", *values, server=server).code == 0
-    refused = cli.run("undrain", "tuned", "t1", server=server)
-    assert refused.code == 4
-    assert "waypost override remove tuned t1 --maintenance" in refused.err
+    registry.override("tuned", "t1", weight=3)
+    assert cli.run("drain", "tuned", "t1", "--reason", "new disk", server=server).code == 0
     registry.deregister("tuned", "t1")
 
-    table = cli.show("override", "list", "tuned", server=server).out
-    assert "weight 3, maintenance (new disk)" in table
-    assert "gone" in table
+    table = cli.show("list", "overrides", "tuned", server=server).out
+    assert "weight 3, drained (new disk)" in table
+    assert "not registered" in table
     registry.register("tuned", id="t1", host="127.1.0.1", port=1, ttl=0)
     assert state() == ("draining", 3)
-    cli.run("override", "remove", "tuned", "t1", "--maintenance", server=server)
+    undo()
     assert state() == ("passing", 3)
-    registry.remove_override("tuned", "t1")
-    assert cli.run("override", "list", server=server).json == {"overrides": [], "has_more": False}
+    undo()
+    assert cli.run("list", "overrides", "tuned", server=server).json == {
+        "overrides": [],
+        "has_more": False,
+    }
 
 
 def test_unconfirmed_drain_exits_with_5(cli: Cli, server: str, registry: BlockingRegistry) -> None:
@@ -184,3 +189,39 @@ def test_drain_and_deregister_print_sentences_on_a_terminal(
     assert drained.out.startswith("Drained worded/w1, with no watchers to wait for.")
     assert "Clients that poll or cache, such as Spring, are not counted" in drained.out
     assert gone.out.strip() == "Deregistered worded/w1."
+
+
+def test_host_is_drained_and_returned(cli: Cli, server: str, registry: BlockingRegistry) -> None:
+    def usable() -> list[str]:
+        return sorted(e.id for name in ("vm-a", "vm-b") for e in registry.resolve(name).instances)
+
+    registry.register("vm-a", id="a", host="127.1.9.1", port=1, ttl=0)
+    registry.register("vm-b", id="b", host="127.1.9.1", port=2, ttl=0)
+    registry.register("vm-b", id="c", host="127.1.9.2", port=2, ttl=0)
+    assert cli.run("drain", "--host", "127.1.9.3", server=server).code == 1
+    assert cli.run("drain", "--host", "127.1.9.1", server=server).code == 0
+    assert usable() == ["c"]
+
+    registry.deregister("vm-a", "a")  # This instance returns only after the undo.
+    assert cli.run("drain", "--undo", "--host", "127.1.9.1", server=server).code == 0
+    registry.register("vm-a", id="a", host="127.1.9.1", port=1, ttl=0)
+    assert usable() == ["a", "b", "c"]
+
+
+def test_service_with_instances_is_not_deregistered(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    registry.register("in-use", host="127.1.0.1", port=1, ttl=0)
+    assert cli.run("deregister", "in-use", server=server).code == 4
+
+
+def test_version_without_a_share_is_resolved(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    for port, version in enumerate(("blue", "green"), 1):
+        registry.register("dark", id=version, host="127.1.0.1", port=port, version=version, ttl=0)
+    registry.split("dark", {"blue": 100})
+
+    for options in (), ("--one",):
+        found = cli.run("resolve", "dark", "--version", "green", *options, server=server).out
+        assert ("green" in found, "blue" in found) == (True, False)

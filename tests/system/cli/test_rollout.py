@@ -166,7 +166,7 @@ def test_webhook_from_the_environment_stays_secret(cli: Cli, server: str, name: 
     started = cli.spawn("rollout", name, "--to", "3", "--no-wait", server=server, env=env)
 
     assert started.json["notify_url"] == "http://127.1.0.1:9/..."
-    assert "secret" not in started.err + cli.run("rollout", "list", server=server).out
+    assert "secret" not in started.err + cli.run("list", "rollouts", server=server).out
 
 
 def test_start_says_that_the_version_is_missing(cli: Cli, server: str, name: str) -> None:
@@ -184,11 +184,11 @@ def test_list_begins_with_the_active_rollouts(
         start(cli, server, each)
     registry.abort_rollout(name)
 
-    listed = cli.run("rollout", "list", server=server).json["rollouts"]
+    listed = cli.run("list", "rollouts", server=server).json["rollouts"]
 
     own = [(each["service"], each["state"]) for each in listed if each["service"].startswith(name)]
     assert own == [(later, "running"), (name, "aborted")]
-    assert "not begun" in cli.show("rollout", "list", server=server).out
+    assert "not begun" in cli.show("list", "rollouts", server=server).out
 
 
 def test_follower_warns_once_and_waits_through_a_pause(cli: Cli, server: str, name: str) -> None:

@@ -34,7 +34,7 @@ def test_tokens_are_saved_privately_and_not_printed(cli: Cli, admin: str) -> Non
         result = cli.run(*command, "--output", str(file), server=admin)
 
         assert (result, mode_of(file)) == ((0, "", ""), 0o600)
-        assert cli.run("services", server=f"@{file}").code == 0
+        assert cli.run("list", "services", server=f"@{file}").code == 0
 
 
 def test_token_only_omits_the_addresses(cli: Cli, admin: str) -> None:
@@ -66,7 +66,7 @@ def test_unusable_path_is_reported_before_a_token_exists(cli: Cli, admin: str) -
     result = cli.run("allow", "orders", "--output", str(file), server=admin)
 
     assert (result.code != 0, str(file) in result.err) == (True, True)
-    assert len(cli.run("allow", "--list", server=admin).json["identities"]) == 2  # With "dns".
+    assert len(cli.run("list", "identities", server=admin).json["identities"]) == 2  # With "dns".
 
 
 def test_cluster_secret_and_invite_are_saved_privately(cli: Cli) -> None:

@@ -271,8 +271,8 @@ def test_new_public_registry_is_secured_and_stays_secured(cli: Cli, tmp_path: Pa
     for insecure in ((), ("--insecure",)):
         with cli.serve(*arguments, *insecure) as node:
             server = f"127.0.0.1:{node.address.rpartition(':')[2]}"
-            assert cli.run("services", server=server).code == 4
-            assert cli.run("services", "--data-dir", str(data)).code == 0
+            assert cli.run("list", "services", server=server).code == 4
+            assert cli.run("list", "services", "--data-dir", str(data)).code == 0
             result = node.stop()
 
     assert "Ignoring --insecure" in result.err
@@ -283,8 +283,8 @@ def test_secret_file_secures_a_new_registry_on_loopback(cli: Cli, tmp_path: Path
     secret = ("--secret-file", str(tmp_path / "secret"))
 
     with cli.serve(*secret, "--data-dir", str(tmp_path / "data")) as node:
-        assert cli.run("services", server=node.address).code == 4
-        assert cli.run("services", *secret, server=node.address).code == 0
+        assert cli.run("list", "services", server=node.address).code == 4
+        assert cli.run("list", "services", *secret, server=node.address).code == 0
         assert "need no token" not in node.stop().err
 
 
@@ -296,7 +296,7 @@ def test_first_node_restarts_after_its_registry_was_opened(cli: Cli, tmp_path: P
             assert cli.run("secure", "--back", *secret, server=node.address).code == 0
 
     with cli.serve(*data) as node:
-        assert cli.run("services", server=node.address).code == 0
+        assert cli.run("list", "services", server=node.address).code == 0
 
 
 def test_restore_warns_if_it_generates_a_new_secret(cli: Cli, tmp_path: Path) -> None:
@@ -344,7 +344,7 @@ def test_open_registry_with_a_secret_stays_open_and_warns(cli: Cli, tmp_path: Pa
     options = ("--secret-file", str(tmp_path / "secret"), "--data-dir", str(tmp_path / "data"))
     for insecure in (("--insecure",), ()):
         with cli.serve(*options, *insecure) as node:
-            assert cli.run("services", server=node.address).code == 0
+            assert cli.run("list", "services", server=node.address).code == 0
             assert ("waypost secure --enforce" in node.stop().err) == (not insecure)
 
 

@@ -16,7 +16,7 @@ def test_split_is_set_shown_listed_and_removed(
 
     result = cli.run("split", "Orders", "2.14=95", "2.15=5%", server=server)
     shown = cli.show("split", "orders", server=server).out
-    listed = cli.show("split", server=server).out
+    listed = cli.show("list", "splits", server=server).out
     removed = cli.run("split", "orders", "--remove", server=server)
 
     assert (result.code, result.err) == (0, "")

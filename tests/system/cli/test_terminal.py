@@ -14,11 +14,10 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from rich.console import Console
 
 from tests.support.processes import Capture, Cli
 from tests.support.scripted_node import Responder, scripted
-from waypost._cli import output, top
+from waypost._cli import output
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import echo, visible, warn
 from waypost._protocol import admin_wire, provider_wire, wire
@@ -189,8 +188,8 @@ def hostile_node() -> Iterator[str]:
     [
         "resolve web",
         "resolve web --one",
-        "services",
-        "checks web",
+        "list services",
+        "list checks web",
         "status",
         "cluster status",
         "deregister web w1",
@@ -221,9 +220,8 @@ def test_instance_ids_do_not_wrap_at_80_columns(
         output.print_table(("TIME", "INSTANCE", "REASON"), [("02:50:00", instance_id, why)])
         audited = f"service=orders id={instance_id}", why, why
         output.print_table(("DETAILS", "EVENT", "ERROR"), [audited])
-        Console().print(top._table(("TIME", "INSTANCE", "A", "B"), [("0", instance_id, why, why)]))
 
     text = printed(write)
 
-    assert text.count(instance_id) == 3
+    assert text.count(instance_id) == 2
     assert max(map(len, text.splitlines())) <= 80

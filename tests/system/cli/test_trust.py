@@ -30,8 +30,8 @@ def test_commands_report_the_instances_that_they_end(cli: Cli) -> None:
         narrower = *add, "--subject", "shop:Orders"
         assert "--replace" in cli.run(*narrower).err
         assert cli.run(*narrower, "--replace", "--anyway").json["ended"]["instances"] == 1
-        assert "sub=shop:Orders" in cli.show("trust", "list", *node).out
-        assert cli.run("trust", "list", *node).json["rules"][0]["leeway_ms"] == 0
+        assert "sub=shop:Orders" in cli.show("list", "trust-rules", *node).out
+        assert cli.run("list", "trust-rules", *node).json["rules"][0]["leeway_ms"] == 0
         removed = cli.show("trust", "remove", "prod", *node)
 
     assert "1 identity, 1 token, 1 instance and 0 lock sessions" in removed.out

@@ -57,11 +57,9 @@ async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> 
             for address in cluster.addresses.values()
         ]
         (past,) = await run(joined, "resolve", "orders", "--at", during_warning)
-        (top,) = await run(b, "top")
 
     assert others == [first] * 3
     assert [(each["kind"], each["protocol"]) for each in first] == [
         (kind, "native") for kind in ("up", "changed", "down")
     ]
     assert past["instances"][0]["why"] == "no database"
-    assert len(top["members"]) == 4

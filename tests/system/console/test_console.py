@@ -120,11 +120,9 @@ def test_instance_is_operated_by_keyboard_behind_a_proxy(
         expect(page.locator("h1")).to_contain_text("o-1")
         page.reload()
         for operation, typed, state in (
-            ("Drain", "", [("draining", None)]),
-            ("Undrain", "", [("passing", None)]),
             ("Set weight", "3", [("passing", 3)]),
-            ("Begin maintenance", "a new disk", [("draining", 3)]),
-            ("End maintenance", "", [("passing", 3)]),
+            ("Drain", "a new disk", [("draining", 3)]),
+            ("Undo drain", "", [("passing", 3)]),
         ):
             press(page, operation)
             expect(page.locator("dialog")).to_contain_text(f"{operation}: o-1")
@@ -135,11 +133,11 @@ def test_instance_is_operated_by_keyboard_behind_a_proxy(
                 for each in registry.resolve("team/orders", health="any").records
             ] == state
         # A refresh must not turn the focused button into another one.
-        maintenance = f"{origin}/api/v1/services/team/orders/instances/o-1/maintenance"
-        for method, label in (("PUT", "End maintenance"), ("DELETE", "Begin maintenance")):
+        drain = f"{origin}/api/v1/services/team/orders/instances/o-1/drain"
+        for method, label in (("PUT", "Undo drain"), ("DELETE", "Drain")):
             page.get_by_role("button", name="Deregister").focus()
-            httpx2.request(method, maintenance, timeout=TIMEOUT_S).raise_for_status()
-            expect(page.get_by_role("button", name=label)).to_be_visible()
+            httpx2.request(method, drain, timeout=TIMEOUT_S).raise_for_status()
+            expect(page.get_by_role("button", name=label, exact=True)).to_be_visible()
             assert page.evaluate("document.activeElement.textContent") == "Deregister"
         press(page, "Deregister")
         page.keyboard.press("Enter")

@@ -178,7 +178,7 @@ async def test_drain_waits_for_the_links_of_other_sites(network: SiteNetwork) ->
 @pytest.mark.virtual_time
 async def test_last_local_instance_can_be_undrained_during_a_cut(network: SiteNetwork) -> None:
     a, _, link = await network.pair()
-    await a.registry.drain("orders", "near", 1_000)
+    await a.request("/api/v1/services/orders/instances/near/drain", method="PUT")
     link.cut()
     await wait_until(lambda: not a.registry.status().sites[0].up, "the link is down")
     client = await network.client(a)

@@ -113,7 +113,7 @@ def test_token_survives_a_boot_with_a_wrong_clock(lab: Lab, setup: str) -> None:
     restart(node)
 
     poll_until(lambda: lab.request(node, "GET", "/api/v1/services").is_success)
-    listed = lab.run(node, "allow", "--list", "--json")[1]["identities"]
+    listed = lab.run(node, "list", "identities", "--json")[1]["identities"]
     (left_ms,) = (each["ends_in_ms"] for each in listed if each["name"] == "ci")
     assert HOUR_S < left_ms / 1000 < 2 * HOUR_S
 

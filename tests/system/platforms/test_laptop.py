@@ -266,9 +266,9 @@ def test_client_commands_work(machine: Machine) -> None:
     watch.wait_for_event("snapshot")
     commands = [
         ["register", "orders", *PERMANENT, "--id", "a", "--version", "1", "--meta", "city=杭州"],
-        *([name, "orders"] for name in ("resolve", "checks", "history", "split")),
-        *(["services"], ["top"], ["status"], ["override", "set", "orders", "a", "--weight", "2"]),
-        *([name, "orders", "a"] for name in ("drain", "undrain", "deregister")),
+        *([name, "orders"] for name in ("resolve", "describe", "history", "split")),
+        *(["list", "services"], ["list", "checks", "orders"], ["status"]),
+        *([*name.split(), "orders", "a"] for name in ("drain", "drain --undo", "deregister")),
         *([name, "--help"] for name in COMMANDS),
     ]
     code = f"""

@@ -109,7 +109,7 @@ def start_interactively(m: GuideMachines) -> None:
     for name, line in zip("bc", printed, strict=True):
         m.serve(name, other, "--host", m.hosts[name], "--join", shlex.split(line)[-1])
     give_access(m)
-    assert m.cli.run("services", server=m.hosts["a"]).code == 4
+    assert m.cli.run("list", "services", server=m.hosts["a"]).code == 4
     terminal.type("\x03")
     assert terminal.wait().code == 0
     m.start("a")
@@ -224,7 +224,6 @@ def inspect_cluster(m: GuideMachines) -> None:
     status, members, doctor = commands("Find the problem")
     m.run("a", status)
     m.run("a", members)
-    m.run("a", "waypost top")
     for result in (
         m.run("d", doctor, "--cluster", m.admin.removeprefix("WAYPOST="), code=None),
         m.run("a", doctor, code=None),
@@ -288,7 +287,7 @@ def drain_instance(m: GuideMachines) -> None:
     assert m.call("c", "resolve", "web").code == 0
     m.run("a", deregister)
     assert m.call("a", "resolve", "web").code == 1
-    m.run("a", "waypost dismiss NAME", "web")
+    m.run("a", "waypost deregister NAME", "web")
 
 
 @procedure("scripted", "Put an instance into maintenance")
@@ -340,7 +339,7 @@ def repair_network(m: GuideMachines) -> None:
     m.kill("c")
     m.network.unplug("b")
     poll_until(lambda: "NoQuorum" in m.problems("a"), "a reports NoQuorum")
-    assert "NoQuorum" in m.run("a", "waypost top", code=None).out
+    assert "NoQuorum" in m.run("a", "waypost status", code=None).out
     findings = m.run("a", "waypost doctor", code=5).json["findings"]
     assert {"member b", "member c"} <= {f["check"] for f in findings if f["state"] == "bad"}
     m.network.plug("b")
@@ -445,7 +444,7 @@ def secure_open_cluster(m: GuideMachines) -> None:
     m.service = m.run("a", allow).out.strip()
     m.run("a", enforce)
     m.register("first")
-    assert m.cli.run("services", server=m.hosts["a"]).code == 4
+    assert m.cli.run("list", "services", server=m.hosts["a"]).code == 4
     shutil.copy("a/keys/cluster-secret", "waypost.secret")
     for name in "abc":
         m.started_with[name] = m.arguments(name, serve, "--name", name)

@@ -97,7 +97,7 @@ class Run:
         return self.m.call("e", *arguments, server=self._operator)
 
     def _is_reported(self) -> bool:
-        return "python" in self._waypost("top", "orders").out
+        return "python" in str(self._waypost("describe", "orders").json["traffic"])
 
     def _wait_for_instances(self, count: int) -> None:
         def registered() -> int:

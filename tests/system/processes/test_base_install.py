@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.processes import FREE_PORTS, Cli, Result
 from waypost._cli import exits
-from waypost._cli.main import ALIASES, COMMANDS, SERVER_COMMANDS
+from waypost._cli.main import COMMANDS, SERVER_COMMANDS
 
 PYTHON = os.environ.get("BASE_PYTHON", sys.executable)
 RESTRICTED_PYTHON = str(Path(__file__).with_name("restricted_python.py"))
@@ -105,7 +105,7 @@ def test_help_lists_every_command(base: BaseInstall) -> None:
     result = base.run("--help")
 
     assert result.code == 0, result
-    assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set(ALIASES)
+    assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set()
 
 
 def test_help_marks_server_commands(unix: BaseInstall) -> None:
@@ -130,8 +130,8 @@ def test_client_commands_work_with_a_secured_node(base: BaseInstall, node: Secur
     commands = [
         ["--version"],
         ["register", name, "--port", "9", "--host", "127.0.0.1", "--id", "a", "--ttl", "0"],
-        *(["resolve", name], ["services"], ["checks", name], ["history", name], ["top"]),
-        *(["drain", name, "a"], ["undrain", name, "a"], ["deregister", name, "a"]),
+        *(["resolve", name], ["list", "services"], ["list", "checks", name], ["history", name]),
+        *(["drain", name, "a"], ["drain", "--undo", name, "a"], ["deregister", name, "a"]),
         *(["status"], ["cluster", "status"], ["cluster", "secret"], ["ca"], ["audit"]),
         ["allow", name, "--register", name, "--secret-file", node.secret_file],
         *(["rotate", name], ["revoke", name]),

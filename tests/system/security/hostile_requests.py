@@ -117,12 +117,10 @@ _REST = {
     f"POST {_ONE}/renew": _queries(f"incarnation={HIGHEST}", ""),
     f"POST {_ONE}/health": _bodies({"health": "critical", "why": TEXT}),
     f"POST {_ONE}/drain": _bodies({"deadline": 0}),
-    f"POST {_ONE}/undrain": _PLAIN,
     f"POST {_ONE}/weight": _bodies({"weight": 5e-324}, {"weight": 1e308}),
-    f"PUT {_ONE}/override": _bodies({"enabled": False}, {"meta": {"nacos.alias": "orders"}}),
-    f"PUT {_ONE}/maintenance": _bodies({"why": TEXT}, {"why": "\0" * 480}),
-    f"DELETE {_ONE}/maintenance": _PLAIN,
-    f"GET {_ONE}/override": _PLAIN,
+    f"PUT {_ONE}/override": _bodies({"weight": 0}, {"meta": {"nacos.alias": "orders"}}),
+    f"PUT {_ONE}/drain": _bodies({"why": TEXT, "deadline": 0}, {"why": "\0" * 480, "deadline": 0}),
+    f"DELETE {_ONE}/drain": _PLAIN,
     f"DELETE {_ONE}/override": _PLAIN,
     f"PUT {_ONE}/checks/{{check}}": _bodies(
         {"kind": "alias", "target": f"odd/{ID}", "interval": 1}, {"kind": "ttl", "ttl": 0.05}

@@ -91,7 +91,7 @@ def by_invites(m: TappedMachines) -> None:
     m.use(connection_string)
 
     assert SERVICE in m.curl(connection_string, f"https://{m.hosts['a']}:8501/v1/catalog/services")
-    assert m.cli.run("services", server=m.hosts["b"]).code == 4
+    assert m.cli.run("list", "services", server=m.hosts["b"]).code == 4
     states = {f["check"]: f["state"] for f in m.cli.run("doctor", *operator).json["findings"]}
     assert {states[each] for each in ("token", "clock of b", "certificate of c")} == {"good"}, (
         states
@@ -108,7 +108,7 @@ def by_invites(m: TappedMachines) -> None:
     ]
     assert len(m.traffic) > 50_000
     assert not [text for text in (SERVICE, *hidden) if text.encode() in m.traffic]
-    plaintext = m.cli.run("services", server=connection_string.partition("#")[0])
+    plaintext = m.cli.run("list", "services", server=connection_string.partition("#")[0])
     assert "only over TLS" in plaintext.err
     poll_until(
         lambda: token_in(connection_string).encode() in m.traffic,
@@ -195,7 +195,7 @@ def while_running(m: TappedMachines) -> None:
     nodes[1].kill()
     m.serve("b", "--cluster", m.cluster, "--insecure").read_json()
     assert "Use https with port 8501" in subprocess.check_output(plain, text=True)
-    assert m.cli.run("services", server=m.hosts["b"]).code == 4
+    assert m.cli.run("list", "services", server=m.hosts["b"]).code == 4
     m.use(connection_string)
 
 

@@ -291,7 +291,7 @@ def test_error_reports_that_all_instances_are_drained(policy: str) -> None:
     pool = pool_of(policy, [record("a", weight=0), record("b", health="draining")])
 
     assert no_instance_message(pool).startswith(
-        "All instances of orders are drained (2 of 2). Undrain one"
+        "All instances of orders are drained (2 of 2). Undo a drain"
     )
 
 

@@ -92,7 +92,7 @@ async def test_maintenance_survives_a_restart(
     node: LocalServer, old: Registry, new: Registry
 ) -> None:
     async with old.register("orders", port=80) as first:
-        await old.override("orders", first.instance.id, enabled=False)
+        await old.drain("orders", first.instance.id)
     await new.register("orders", port=80)
     assert healths(node) == ["draining"]
 
@@ -130,7 +130,7 @@ async def test_maintenance_covers_all_processes_at_an_address(
     node: LocalServer, old: Registry, new: Registry
 ) -> None:
     first, instance_id = await old.register("orders", port=80), default_id(ORDERS)
-    await old.override("orders", instance_id, enabled=False)
+    await old.drain("orders", instance_id)
     await new.register("orders", port=80)
     await wait_until(lambda: len(records(node)) == 2)
     assert healths(node) == ["draining", "draining"]

@@ -82,7 +82,7 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
         threading.Thread(target=page.serve_forever, daemon=True).start()
         stack.callback(page.shutdown)
         screen.narrate(f"The console is at http://{page.host}/")
-        screen.narrate(f"For a terminal view, run: waypost top --server {addresses['a']}")
+        screen.narrate(f"For a terminal view, run: waypost list services --server {addresses['a']}")
         screen.narrate("Press Ctrl-C to stop.")
 
 

@@ -46,7 +46,7 @@ WARN_S: Final = 60.0
 def report(namespace: str | None, server: str) -> int | None:
     """Read the JSON access log of Traefik or nginx from standard input, and report its traffic.
 
-    Rollouts and 'waypost top' then include the gateway's requests. The token must be allowed to
+    Rollouts and the console then include the gateway's requests. The token must be allowed to
     resolve the services. For example:
 
     \b

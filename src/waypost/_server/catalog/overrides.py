@@ -37,6 +37,12 @@ RETAINED_MS: Final = 120_000
 Nacos retains one for 60 to 120 seconds. With a longer time, an unrelated process that reuses the
 address would be more likely to inherit the override.
 """
+DRAIN_RETAINED_MS: Final = 24 * 3_600_000
+"""How long an operator's drain outlives its instance, which allows a day's work on a machine.
+
+An instance that was disabled through the Nacos API gets only ``RETAINED_MS``. Shutdown hooks send
+that request and never undo it, and the next container may get the same address.
+"""
 VALUES_BYTES_MAX: Final = 16 << 10
 """The maximum encoded size of an override. Nacos itself accepts 1 KiB of metadata."""
 GONE_MAX: Final = 4_096
@@ -143,7 +149,7 @@ def note_removed(catalog: Catalog, key: InstanceKey) -> None:
     if primary_id(key[1]) != key[1]:
         _store(catalog, key, NO_VALUES, None)
     elif (layer := catalog.overrides.layers.get(key)) is not None:
-        _store(catalog, key, layer.values, None)
+        catalog.overrides.layers[key] = replace(layer, provided=None, removed_ms=catalog.now_ms)
         catalog.overrides.gone[key] = catalog.now_ms
 
 
@@ -164,8 +170,20 @@ def expire(catalog: Catalog) -> None:
         lambda item: item[0] < excess or gone[item[1]] + RETAINED_MS <= catalog.now_ms,
         enumerate(gone),
     )
-    for _, key in list(islice(due, _EXPIRED_PER_ENTRY)):
-        _store(catalog, key, NO_VALUES, None)
+    for place, key in list(islice(due, _EXPIRED_PER_ENTRY)):
+        if place < excess or expiry_ms(catalog, key) <= catalog.now_ms:
+            _store(catalog, key, NO_VALUES, None)
+        else:
+            # Move a drain to the end of the queue, so that it does not delay the other overrides.
+            del gone[key]
+            gone[key] = catalog.now_ms
+
+
+def expiry_ms(catalog: Catalog, key: InstanceKey) -> int:
+    """Return the cluster time at which the override of a removed instance expires."""
+    layer = catalog.overrides.layers[key]
+    drain_end_ms = layer.removed_ms + DRAIN_RETAINED_MS if layer.values.is_lasting else 0
+    return max(catalog.overrides.gone[key] + RETAINED_MS, drain_end_ms)
 
 
 def drop_unused(catalog: Catalog, resources: list[Resource]) -> None:
@@ -180,9 +198,11 @@ def _store(
     catalog: Catalog, key: InstanceKey, values: OperatorValues, provided: Register | None
 ) -> None:
     table = catalog.overrides
-    if values != NO_VALUES:
-        table.layers[key] = Layer(values, provided)
-    else:
+    if values == NO_VALUES:
         table.layers.pop(key, None)
         table.gone.pop(key, None)
         catalog.owners.release(override_resource(key))
+    elif provided is None:
+        table.layers[key] = replace(table.layers[key], values=values)
+    else:
+        table.layers[key] = Layer(values, provided, provided.instance.host)

@@ -22,7 +22,8 @@ from waypost._protocol.overrides import (
     InstanceOverride,
     OverrideList,
 )
-from waypost._server.catalog.overrides import RETAINED_MS
+from waypost._protocol.provider_wire import Drained
+from waypost._server.catalog.overrides import expiry_ms
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, overridden
 from waypost._server.registry.auth.principals import PRINCIPAL, require, require_request
@@ -87,11 +88,21 @@ class OverrideOperations:
         is_other = principal is not None and principal.identity.name not in (registrant, ANYONE)
         return is_other or not looks_like_provider
 
+    async def drain(self, key: InstanceKey, reason: str, deadline_ms: int) -> Drained:
+        """Drain a registered instance as an operator, and wait for the watchers of its service."""
+        require(Override(*key, NO_VALUES))
+        await self._node.barrier()
+        self._registry.visible().record(*key)  # Raises if only an override of the instance remains.
+        await self.change(*key, OperatorValues(enabled=False, why=reason, is_lasting=True))
+        return await self._registry.confirm_drain(*key, deadline_ms)
+
     async def begin_maintenance(
         self, key: InstanceKey, reason: str, *, is_down: bool = False
     ) -> None:
-        """Disable an instance. A reason that is too long is truncated."""
-        values = OperatorValues(enabled=False, why=reason[:REASON_CHARS_MAX], is_down=is_down)
+        """Drain an instance as an operator, without a wait. A reason that is too long is truncated."""
+        values = OperatorValues(
+            enabled=False, why=reason[:REASON_CHARS_MAX], is_down=is_down, is_lasting=True
+        )
         await self.change(*key, values)
 
     async def end_maintenance(self, key: InstanceKey) -> None:
@@ -103,12 +114,6 @@ class OverrideOperations:
         await self._node.barrier()
         if self._node.catalog.overrides.values_of(key).enabled is False and _may_operate(key[0]):
             await self.change(*key, NO_VALUES, ("enabled",))
-
-    def values_of(self, service: str, instance_id: str) -> OperatorValues:
-        """Return an operator's values for an instance, which may have been removed recently."""
-        require_request(wire.RESOLVE, "resolve", service)
-        key = service, instance_id
-        return NO_VALUES if self._left_ms(key) == 0 else self._node.catalog.overrides.values_of(key)
 
     async def listed(self, service: str) -> OverrideList:
         """Return the visible overrides of a service, or of all services if the name is empty."""
@@ -127,7 +132,13 @@ class OverrideOperations:
             if values == NO_VALUES or left_ms == 0:
                 continue
             override = InstanceOverride(
-                *key, values.weight, values.enabled, values.why, dict(values.meta), left_ms
+                *key,
+                table.layers[key].host,
+                values.weight,
+                values.enabled,
+                values.why,
+                dict(values.meta),
+                left_ms,
             )
             if (size := size + len(msgspec.json.encode(override))) > LISTED_BYTES_MAX:
                 return OverrideList(overrides, has_more=True)
@@ -139,8 +150,9 @@ class OverrideOperations:
 
         The result can be 0, because only the next log entry frees an expired override.
         """
-        removed_ms = self._node.catalog.overrides.gone.get(key)
-        return None if removed_ms is None else left_ms(self._node, removed_ms + RETAINED_MS) - 1
+        if key not in self._node.catalog.overrides.gone:
+            return None
+        return left_ms(self._node, expiry_ms(self._node.catalog, key)) - 1
 
 
 def validate_override(catalog: Catalog, command: Override) -> None:

@@ -224,7 +224,7 @@ class Site:
         ]
 
     def tokens(self, job: str) -> int:
-        identities = json.loads(self.admin("allow --list"))["identities"]
+        identities = json.loads(self.admin("list identities"))["identities"]
         return sum(each["tokens"] for each in identities if each["name"].startswith(f"{job}@"))
 
 

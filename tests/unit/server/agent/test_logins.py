@@ -15,10 +15,8 @@ from tests.support.secured import administer, allow, bearer, connection_string_f
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
-from waypost._cli.leave import _leave
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.credentials import SECRET_BYTES
-from waypost._protocol.host_port import split_host_port
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._server.agent import app, lookups
 from waypost._server.agent.cache import FILE, Cache
@@ -363,21 +361,6 @@ async def test_invalid_jwt_is_an_outage_until_its_rule_is_removed(
         await look_up(agent, token)
         await administer(server, "distrust", RULE.name)
         await wait_until(lambda: not list(agent.agent._lookups.cache), "the cache is empty")
-
-
-async def test_leave_logs_in_with_a_jwt(server: LocalServer, tmp_path: Path) -> None:
-    (keys := tmp_path / "jwks").write_text(jwks(KEY))
-    await administer(
-        server, "trust", rule=replace(RULE, grants=Grants(agent=("m1",)), jwks_file=str(keys))
-    )
-    (file := tmp_path / "jwt").write_text(signed())
-    own = connection_string_for(server, f"jwt:{file}")
-    async with running(own) as agent:
-        await agent.wait_for_sync()
-
-        await _leave(own, split_host_port(agent.agent.addresses["http"])[1])
-
-        assert "m1" not in server.node.catalog.nodes.entries
 
 
 @pytest.mark.virtual_time

@@ -25,7 +25,7 @@ WEB = Instance("web", "w", "web.invalid", 80)
 @pytest.mark.parametrize(
     "why",
     [
-        "disabled by an operator: Eureka status DOWN",
+        "drained by an operator: Eureka status DOWN",
         "its Nacos client registered it as not enabled",
         "registered as OUT_OF_SERVICE",
         "status UNKNOWN",
@@ -44,7 +44,7 @@ async def test_providers_reason_changes_nothing(server: LocalServer, why: str) -
     assert shown() == ("DOWN", "UNKNOWN")
     await server.registry.set_health("web", "w", "draining", why)
     assert shown() == ("OUT_OF_SERVICE", "OUT_OF_SERVICE")
-    await server.registry.undrain("web", "w")
+    await server.registry.set_health("web", "w", "passing")
     assert shown() == ("UP", "UNKNOWN")
 
 

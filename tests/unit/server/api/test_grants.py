@@ -60,7 +60,6 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "POST {one}/renew": [Attempt("change", f"{INSTANCE_PATH}/renew")],
     "POST {one}/health": [Attempt("change", f"{INSTANCE_PATH}/health", {"health": "critical"})],
     "POST {one}/drain": [Attempt("change", f"{INSTANCE_PATH}/drain", {"deadline": 0})],
-    "POST {one}/undrain": [Attempt("change", f"{INSTANCE_PATH}/undrain")],
     "GET {one}/checks": [Attempt("see", f"{INSTANCE_PATH}/checks")],
     "PUT {one}/checks/{check}": [
         Attempt("change", f"{INSTANCE_PATH}/checks/x", {"kind": "manual"})
@@ -88,14 +87,13 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("list", "/api/v1/watch"),
     ],
     "POST {one}/weight": [Attempt("change", f"{INSTANCE_PATH}/weight", {"weight": 0})],
-    "PUT {one}/maintenance": [Attempt("change", f"{INSTANCE_PATH}/maintenance")],
-    "DELETE {one}/maintenance": [Attempt("change", f"{INSTANCE_PATH}/maintenance")],
+    "PUT {one}/drain": [Attempt("change", f"{INSTANCE_PATH}/drain")],
+    "DELETE {one}/drain": [Attempt("change", f"{INSTANCE_PATH}/drain")],
     "GET /api/v1/overrides": [
         Attempt("list", "/api/v1/overrides"),
         Attempt("see", "/api/v1/overrides?service=orders"),
     ],
-    "GET {one}/override": [Attempt("see", f"{INSTANCE_PATH}/override")],
-    "PUT {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override", {"enabled": False})],
+    "PUT {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override", {"weight": 0})],
     "DELETE {one}/override": [Attempt("change", f"{INSTANCE_PATH}/override")],
     "GET /api/v1/ready/{service}": [Attempt("see", "/api/v1/ready/orders?instance=o-1")],
     "GET /api/v1/traefik": [Attempt("see", "/api/v1/traefik?service=orders")],

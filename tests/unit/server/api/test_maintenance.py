@@ -1,25 +1,26 @@
 """Tests that an operator's maintenance is one state in all APIs, and that a provider's is not."""
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.nodes import LocalServer
 from tests.support.secured import bearer
 from tests.unit.server.api.tokens import act_as, enforce, token_for
 from waypost._protocol.identities import Grants
-from waypost._server.catalog.overrides import RETAINED_MS
+from waypost._server.catalog.overrides import DRAIN_RETAINED_MS, RETAINED_MS
 from waypost.model import Instance
 
 REST = "/api/v1/services/orders/instances/o-1"
 CONSUL = "/v1/agent/service/maintenance/o-1?node=machine&enable="
 EUREKA = "/eureka/apps/ORDERS/o-1"
 BEGIN = {
-    "rest": f"PUT {REST}/maintenance",
+    "rest": f"PUT {REST}/drain",
     "consul": f"PUT {CONSUL}true",
     "eureka": f"PUT {EUREKA}/status?value=OUT_OF_SERVICE",
     "eureka-down": f"PUT {EUREKA}/status?value=DOWN",
 }
 END = {
-    "rest": f"DELETE {REST}/maintenance",
+    "rest": f"DELETE {REST}/drain",
     "consul": f"PUT {CONSUL}false",
     "eureka": f"DELETE {EUREKA}/status",
     "eureka-up": f"PUT {EUREKA}/status?value=UP",
@@ -120,11 +121,10 @@ async def test_token_identifies_the_sender(
         assert health(server) == "passing"
 
 
-async def test_undrain_and_health_report_do_not_end_maintenance(server: LocalServer) -> None:
+async def test_health_report_does_not_end_maintenance(server: LocalServer) -> None:
     await restart(server)
     await send(server, BEGIN["rest"])
     await server.request(f"{REST}/health", method="POST", json={"health": "passing"})
-    await server.request(f"{REST}/undrain", 409, method="POST")
     assert health(server) == "draining"
 
 
@@ -134,6 +134,15 @@ async def test_override_without_instance_is_listed_until_it_expires(server: Loca
     await server.registry.deregister("orders", "o-1")
     (listed,) = (await server.request("/api/v1/overrides")).json()["overrides"]
     assert (listed["id"], listed["enabled"]) == ("o-1", False)
-    assert 0 < listed["expires_in_ms"] <= RETAINED_MS
-    server.node.catalog.overrides.gone["orders", "o-1"] -= RETAINED_MS
+    assert RETAINED_MS < listed["expires_in_ms"] <= DRAIN_RETAINED_MS
+    table, key = server.node.catalog.overrides, ("orders", "o-1")
+    table.gone[key] -= DRAIN_RETAINED_MS
+    table.layers[key] = replace(table.layers[key], removed_ms=table.gone[key])
     assert (await server.request("/api/v1/overrides")).json()["overrides"] == []
+
+
+async def test_undo_leaves_the_providers_own_drain(server: LocalServer) -> None:
+    await restart(server)
+    for line in BEGIN["rest"], f"POST {REST}/drain", END["rest"]:
+        await send(server, line)
+    assert health(server) == "draining"

@@ -77,6 +77,18 @@ def test_override_expires_after_its_instance(feed: Feed):
     assert not feed.catalog.overrides.layers
 
 
+@pytest.mark.parametrize(("hours", "health"), [(23, "draining"), (24, "passing")])
+def test_drain_outlives_its_instance_for_a_day(feed: Feed, hours: int, health: str):
+    feed.apply(Override(*KEY, OperatorValues(enabled=False, is_lasting=True)), Deregister(*KEY))
+    feed.apply(Override("orders", "i-2", WEIGH.values), Deregister("orders", "i-2"))
+    feed.one(Register(instance("i-3")), later_ms=3_600_000)
+    assert list(feed.catalog.overrides.layers) == [KEY]
+
+    feed = Feed(load(dump(feed.catalog)))
+    feed.one(PROVIDE, later_ms=(hours - 1) * 3_600_000)
+    assert feed.record().health == health
+
+
 def test_open_registry_limits_overrides_without_instance(
     feed: Feed, monkeypatch: pytest.MonkeyPatch
 ):
@@ -95,7 +107,7 @@ def test_health_report_does_not_end_maintenance(feed: Feed):
 
 def test_reason_follows_the_flag(feed: Feed):
     feed.apply(DISABLE, Override(*KEY, OperatorValues(enabled=False, why="new disk")), WEIGH)
-    assert feed.record().why == "disabled by an operator: new disk"
+    assert feed.record().why == "drained by an operator: new disk"
     feed.one(Override(*KEY, OperatorValues(), ("enabled",)))
     assert feed.catalog.overrides.values_of(KEY) == WEIGH.values
 

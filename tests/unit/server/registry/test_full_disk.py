@@ -33,8 +33,8 @@ Requests = list[tuple[str, str, Any]]
 STARTS_AND_STOPS: dict[str, tuple[Requests, Requests]] = {
     "http": ([("PUT", REST, {"host": HOST, "port": 80})], [("DELETE", REST, None)]),
     "drain": (
-        [("PUT", REST, {"host": HOST, "port": 80}), ("POST", f"{REST}/undrain", None)],
-        [("POST", f"{REST}/drain", {"deadline": 0})],
+        [("PUT", REST, {"host": HOST, "port": 80}), ("DELETE", f"{REST}/drain", None)],
+        [("PUT", f"{REST}/drain", {"deadline": 0})],
     ),
     "consul": (
         [

@@ -654,6 +654,12 @@ class RequestHandler:
                 f"{DRAIN_MS_MAX} ms.",
                 field="deadline",
             )
+        if (why := drain.why) is not None:
+            overrides, key = self._features.overrides, (service, drain.id)
+            self._respond_later(
+                frame_id, wire.DRAINED, lambda: overrides.drain(key, why, drain.deadline_ms)
+            )
+            return
         registry = self._registry
         self._respond_later(
             frame_id,

@@ -61,12 +61,6 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
         case "service":
             await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
             return msgspec.json.encode(await diagnostics.details(validate_service(request.service)))
-        case "overview":
-            return msgspec.json.encode(
-                await diagnostics.overview(
-                    features.registry.status(), request.limit, namespace=request.namespace
-                )
-            )
 
 
 async def _lanes(reads: ReadView) -> list[wire.ServiceSummary]:

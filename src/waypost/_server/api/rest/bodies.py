@@ -27,6 +27,7 @@ from waypost._protocol.health_checks import (
 )
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.mcp_a2a.descriptions import as_meta
+from waypost._protocol.overrides import REASON_CHARS_MAX
 from waypost._server.api.http_server.requests import listed
 from waypost._server.api.rest.errors import Problem
 from waypost._server.catalog.instances import INCARNATION_MAX
@@ -529,11 +530,8 @@ class HealthReport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         check_incarnation(self.incarnation)
 
 
-class DrainOrder(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The options for draining an instance."""
-
+class _DrainDeadline(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     deadline: Seconds = DRAIN_S_DEFAULT
-    incarnation: Incarnation = 0
 
     @property
     def deadline_ms(self) -> int:
@@ -545,6 +543,19 @@ class DrainOrder(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
                 field="deadline",
             )
         return round(self.deadline * 1000)
+
+
+class DrainOrder(_DrainDeadline, frozen=True, kw_only=True):
+    """The options of a provider that drains its own instance."""
+
+    incarnation: Incarnation = 0
+
+
+class OperatorDrain(_DrainDeadline, frozen=True, kw_only=True):
+    """The options of an operator who takes an instance out of service."""
+
+    why: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": REASON_CHARS_MAX})] = ""
+    """The reason to show to other operators."""
 
 
 class RegisterItem(

@@ -17,7 +17,6 @@ from waypost._protocol.diagnostics import Failure, ServiceDetails
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.key_names import full_key, short_key
-from waypost._protocol.overrides import REASON_CHARS_MAX
 from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import AUDIT, Inspect
 from waypost._server.api.http_server.app import Response, response_of
@@ -98,17 +97,7 @@ class OverrideBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None = None
     """The weight to use instead of the provider's."""
-    enabled: bool | None = None
-    """False puts the instance into maintenance."""
     meta: Pairs = {}
-    why: Annotated[str, msgspec.Meta(extra_json_schema={"maxLength": REASON_CHARS_MAX})] = ""
-    """The reason why ``enabled`` is false."""
-
-
-class MaintenanceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The reason for an instance's maintenance."""
-
-    why: str = ""
 
 
 class KeyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -307,11 +296,7 @@ async def set_weight(call: Call, body: WeightBody) -> Response:
     return await _override(call, OperatorValues(body.weight), "weight")
 
 
-async def begin_maintenance(call: Call, body: MaintenanceBody) -> Response:
-    return await _override(call, OperatorValues(enabled=False, why=body.why))
-
-
-async def end_maintenance(call: Call) -> Response:
+async def undo_drain(call: Call) -> Response:
     return await _override(call, OperatorValues(), "enabled")
 
 
@@ -325,18 +310,13 @@ async def list_overrides(call: Call) -> Response:
     return json_response(await call.features.overrides.listed(service and call.service_of(service)))
 
 
-async def get_override(call: Call) -> Response:
-    values = call.features.overrides.values_of(call.service, call.id)
-    return json_response(OverrideBody(values.weight, values.enabled, values.meta, values.why))
-
-
 async def put_override(call: Call, body: OverrideBody) -> Response:
-    values = OperatorValues(body.weight, body.enabled, body.meta, body.why)
-    return await _override(call, values, *get_args(OverrideField))
+    values = OperatorValues(body.weight, meta=body.meta)
+    return await _override(call, values, "weight", "meta")
 
 
 async def drop_override(call: Call) -> Response:
-    return await put_override(call, OverrideBody())
+    return await _override(call, OperatorValues(), *get_args(OverrideField))
 
 
 def _full_key(call: Call, name: str) -> str:

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.json_views import instance_view
+from waypost._protocol.provider_wire import Drained
 from waypost._protocol.wire import Consistency, Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.requests import read_number
@@ -30,6 +31,7 @@ from waypost._server.api.rest.bodies import (
     DrainOrder,
     DrainReport,
     HealthReport,
+    OperatorDrain,
     Ready,
     Registered,
     RegisterItem,
@@ -117,19 +119,22 @@ async def set_health(call: Call, body: HealthReport) -> Response:
     return json_response(Done(revision))
 
 
-async def drain(call: Call, body: DrainOrder) -> Response:
+async def drain_to_stop(call: Call, body: DrainOrder) -> Response:
     """Mark an instance as draining, and wait for the watchers of its service."""
     check_incarnation(body.incarnation)
     drained = await call.registry.drain(call.service, call.id, body.deadline_ms, body.incarnation)
+    return _drain_report(drained)
+
+
+async def drain(call: Call, body: OperatorDrain) -> Response:
+    """Take an instance out of service until an operator undoes the drain."""
+    key = call.service, call.id
+    return _drain_report(await call.features.overrides.drain(key, body.why, body.deadline_ms))
+
+
+def _drain_report(drained: Drained) -> Response:
     unreached = list(drained.unreached)
     return json_response(DrainReport(drained.revision, drained.watchers, drained.unseen, unreached))
-
-
-async def undrain(call: Call) -> Response:
-    """End the drain of an instance, so that it receives traffic again."""
-    return json_response(
-        Done(await call.registry.undrain(call.service, call.id, incarnation_of(call)))
-    )
 
 
 async def deregister(call: Call) -> Response:

@@ -30,6 +30,7 @@ from waypost._server.api.rest.bodies import (
     DrainOrder,
     DrainReport,
     HealthReport,
+    OperatorDrain,
     Ready,
     Registered,
     Registration,
@@ -294,24 +295,6 @@ _CONSOLE_OPERATIONS: Final = (
         body=console.WeightBody,
         responses={200: Done},
     ),
-    Operation(
-        method="PUT",
-        path=f"{_INSTANCE}/maintenance",
-        handler=console.begin_maintenance,
-        summary="Put an instance into maintenance",
-        access=Access.CHANGE,
-        body=console.MaintenanceBody,
-        is_body_optional=True,
-        responses={200: Done},
-    ),
-    Operation(
-        method="DELETE",
-        path=f"{_INSTANCE}/maintenance",
-        handler=console.end_maintenance,
-        summary="End the maintenance of an instance",
-        access=Access.CHANGE,
-        responses={200: Done},
-    ),
     _read(
         "/api/v1/overrides",
         console.list_overrides,
@@ -325,18 +308,10 @@ _CONSOLE_OPERATIONS: Final = (
         ),
     ),
     Operation(
-        method="GET",
-        path=f"{_INSTANCE}/override",
-        handler=console.get_override,
-        summary="Get an operator's values for an instance",
-        access=Access.RESOLVE,
-        responses={200: console.OverrideBody},
-    ),
-    Operation(
         method="PUT",
         path=f"{_INSTANCE}/override",
         handler=console.put_override,
-        summary="Replace an operator's values for an instance",
+        summary="Replace an operator's weight and metadata for an instance",
         access=Access.CHANGE,
         description=(
             "Omitted fields return to the provider's values. Setting `meta` needs the "
@@ -507,24 +482,34 @@ OPERATIONS: Final = (
     Operation(
         method="POST",
         path=f"{_INSTANCE}/drain",
-        handler=handlers.drain,
-        summary="Drain an instance and wait for its watchers",
+        handler=handlers.drain_to_stop,
+        summary="Drain a provider's own instance before it stops",
+        description="The drain ends when the instance is removed, or reports another health.",
         access=Access.CHANGE,
         body=DrainOrder,
         is_body_optional=True,
         responses={200: DrainReport},
     ),
     Operation(
-        method="POST",
-        path=f"{_INSTANCE}/undrain",
-        handler=handlers.undrain,
-        summary="Return a drained instance to service",
+        method="PUT",
+        path=f"{_INSTANCE}/drain",
+        handler=handlers.drain,
+        summary="Take an instance out of service and wait for its watchers",
         access=Access.CHANGE,
         description=(
-            "The request has no effect on an instance that is not drained, and is "
-            "rejected for an instance in maintenance."
+            "The instance stays drained when it restarts, until the drain is undone or the "
+            "instance has not been registered for 24 hours."
         ),
-        parameters=(_INCARNATION,),
+        body=OperatorDrain,
+        is_body_optional=True,
+        responses={200: DrainReport},
+    ),
+    Operation(
+        method="DELETE",
+        path=f"{_INSTANCE}/drain",
+        handler=console.undo_drain,
+        summary="Undo an operator's drain",
+        access=Access.CHANGE,
         responses={200: Done},
     ),
     Operation(
@@ -745,7 +730,7 @@ OPERATIONS: Final = (
 CONSOLE_HANDLERS: Final = {
     *(operation.handler for operation in (*_CONSOLE_OPERATIONS, *_ROLLOUT_OPERATIONS)),
     *(handlers.status, handlers.list_services, handlers.resolve, handlers.list_checks),
-    *(handlers.drain, handlers.undrain, handlers.deregister),
+    *(handlers.drain, console.undo_drain, handlers.deregister),
     *(splits.list_splits, splits.get_split, splits.put_split, splits.remove_split),
 } - {console.put_override, console.drop_override}
 """The handlers that accept the console's session cookie.

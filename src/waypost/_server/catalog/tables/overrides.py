@@ -20,6 +20,10 @@ class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     values: OperatorValues
     provided: Register | None
     """The instance and health that the provider last sent, or None if the instance is gone."""
+    host: str = ""
+    """The instance's last host, by which an operator can undo a drain before it has returned."""
+    removed_ms: int = 0
+    """The cluster time at which the instance was removed, if it is gone."""
 
 
 class OverrideTable:
@@ -36,7 +40,7 @@ class OverrideTable:
     def __init__(self) -> None:
         self.layers: dict[InstanceKey, Layer] = {}
         self.gone: dict[InstanceKey, int] = {}
-        """The cluster time at which each instance was removed."""
+        """The cluster time at which each instance was removed, or its retention was extended."""
 
     def overlaid(self) -> "OverrideTable":
         copy = OverrideTable()
@@ -59,6 +63,7 @@ class OverrideTable:
             held.meta | given.meta,
             flag.why if flag.enabled is False else "",
             flag.is_down and flag.enabled is False,
+            (held.is_lasting or given.is_lasting) and flag.enabled is False,
         )
 
 

@@ -181,7 +181,7 @@ class Machines:
             else:
                 log.warning(
                     "The machine %r is now called %r, but its token does not cover the old name. "
-                    "Remove the old name with 'waypost force-leave'.",
+                    "Remove the old name with 'waypost deregister --machine'.",
                     twin.node,
                     report.name,
                 )

@@ -87,7 +87,7 @@ class AgentSurvey:
             message = (
                 f"The agent of {listed(self._gone)} was stopped, or has been down for more than "
                 f"{SILENT_MS // 60_000} minutes. Start it, or remove a retired machine with "
-                "'waypost force-leave'."
+                "'waypost deregister --machine'."
             )
             yield NodeProblem("AgentDown", "warning", message, "gone agents")
 

@@ -69,7 +69,7 @@ _State = Literal["lost", "suspect", "out of use", "too few", "partly silent"]
 _MESSAGES: Final[dict[_State | Cause, str]] = {
     "crashed": (
         "There is no instance of {}, because the last one has crashed or expired. Run "
-        "'waypost describe NAME' to see why, or 'waypost dismiss NAME' if the service is retired."
+        "'waypost describe NAME' to see why, or 'waypost deregister NAME' if it is retired."
     ),
     "declared": (
         "There is no instance of {}, which the configuration declares. Start an instance, or "
@@ -202,7 +202,7 @@ class Monitor:
             names.append(f"{service} ({'; '.join(notes)})" if notes else service)
         if names:
             message = (
-                f"The calls to {listed(names)} fail. Run 'waypost top NAME' and "
+                f"The calls to {listed(names)} fail. Run 'waypost describe NAME' and "
                 "'waypost history NAME' to see why."
             )
             yield NodeProblem("CallsFailing", "error", message)

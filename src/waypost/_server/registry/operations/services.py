@@ -30,7 +30,6 @@ from waypost._protocol.commands import (
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import split_host_port
-from waypost._protocol.overrides import refuse_undrain_in_maintenance
 from waypost._protocol.provider_wire import Drained, Outcomes
 from waypost._protocol.wire import Consistency, Holding, NodeStatus
 from waypost._server.catalog.leases import has_silent_session
@@ -321,12 +320,16 @@ class NodeRegistry:
         ``is_stopping``, the last usable instance does not wait, because its calls cannot move.
         """
         await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
-        # Wait for the revision at which the instance last changed, not the revision of this write.
-        # If the instance was already draining, the write changed nothing, so watchers never receive
-        # the write's revision.
-        revision = self.visible().record(service, instance_id).revision
         if is_stopping and not self._may_have_usable_instance(service):
+            revision = self.visible().record(service, instance_id).revision
             return Drained(revision, 0, 0, (), is_last=True)
+        return await self.confirm_drain(service, instance_id, deadline_ms)
+
+    async def confirm_drain(self, service: str, instance_id: str, deadline_ms: int) -> Drained:
+        """Wait until every watcher has acknowledged the last change of a draining instance."""
+        # If the instance was already draining, the last write changed nothing, so watchers never
+        # receive that write's revision.
+        revision = self.visible().record(service, instance_id).revision
         watches, peers = self.node.observers.watches, self.node.peers
         remote = asyncio.ensure_future(peers.all_seen(service, revision, deadline_ms))
         try:
@@ -348,21 +351,6 @@ class NodeRegistry:
             len(entry) > ITEMS_MAX or any(is_resolvable(entry[key]) for key in entry)
             for entry in entries
         )
-
-    async def undrain(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
-        """Mark a draining instance as passing again. Do nothing if it is not draining.
-
-        Raises:
-            Rejected: The instance is in maintenance.
-        """
-        require(SetHealth(service, instance_id, "passing"))
-        await self.node.barrier()
-        validate_incarnation(self.visible().catalog, service, instance_id, incarnation)
-        record = self.visible().record(service, instance_id)
-        if record.health != "draining":
-            return self.node.revision
-        refuse_undrain_in_maintenance(record)
-        return await self.set_health(service, instance_id, "passing")
 
     async def write(self, commands: list[Command]) -> Outcomes:
         """Commit commands in one log entry. A rejected command does not affect the others.

@@ -454,8 +454,8 @@ async def test_metadata_update_is_merged(server: LocalServer) -> None:
 
 async def test_catalog_override_outlives_registrations_until_removed(server: LocalServer) -> None:
     await register(server, instanceId="a")
-    path = "/api/v1/services/orders/instances/a/override"
-    await server.request(path, method="PUT", json={"enabled": False})
+    path = "/api/v1/services/orders/instances/a/drain"
+    await server.request(path, method="PUT")
     await register(server, instanceId="a")
     assert server.node.catalog.services.record(("orders", "a")).health == "draining"
     await server.request(path, method="DELETE")

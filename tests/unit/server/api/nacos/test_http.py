@@ -95,8 +95,8 @@ async def test_operator_values_outlive_a_restart_until_removed(nacos: NacosHarne
     assert (host["enabled"], host["weight"]) == (True, 5)
     assert without_additions(host["metadata"]) == {"protocol": "dubbo", "a": "b"}
     path = f"/api/v1/services/web/instances/{nacos.records('web')[0].instance.id}/override"
-    shown = (await nacos.server.request(path)).json()
-    assert shown == {"weight": 5, "enabled": True, "meta": {"a": "b"}, "why": ""}
+    (shown,) = (await nacos.server.request("/api/v1/overrides")).json()["overrides"]
+    assert (shown["weight"], shown["enabled"], shown["meta"]) == (5, True, {"a": "b"})
 
     await nacos.server.request(path, method="DELETE")
     host = await nacos.http("GET /v1/ns/instance", **WEB)

@@ -52,7 +52,7 @@ async def test_cookie_is_valid_only_for_console_requests(server: LocalServer) ->
     await server.request(INSTANCE_PATH, 201, method="PUT", json=INSTANCE, headers=bearer(token))
     await server.request("/api/v1/services/orders", headers=session)
     await server.request("/api/v1/audit", headers=session | {"Authorization": "Basic YTpi"})
-    await server.request(f"{INSTANCE_PATH}/undrain", method="POST", headers=session)
+    await server.request(f"{INSTANCE_PATH}/drain", method="DELETE", headers=session)
 
     for path in (
         *("/api/v1/snapshot", "/api/v1/watch", "/metrics", "/prometheus/sd", "/eureka/apps"),
@@ -177,7 +177,7 @@ async def test_viewer_cannot_write_or_read_keys_and_backups(
     for path in ("/api/v1/snapshot", "/v1/kv/db"):
         await server.request(path, 403, headers=bearer(token))
     await server.request(INSTANCE_PATH, 403, method="DELETE", headers=session)
-    await server.request(f"{INSTANCE_PATH}/maintenance", 403, method="PUT", headers=session)
+    await server.request(f"{INSTANCE_PATH}/drain", 403, method="PUT", headers=session)
     await server.request("/api/v1/keys", 403, method="POST", json=key, headers=session)
     for path, body in (("splits", {"shares": {"1": 100}}), ("rollouts", {"version": "2"})):
         url = f"/api/v1/{path}/orders"

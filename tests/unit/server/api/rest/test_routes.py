@@ -73,7 +73,6 @@ async def test_superseded_incarnation_cannot_change_its_successor(rest: RestHarn
         await rest.post(f"{WEB_1}/drain", {"deadline": 0, "incarnation": old}, 409),
         await rest.post(f"{WEB_1}/health", {"health": "critical", "incarnation": old}, 409),
         await rest.post(f"{WEB_1}/renew?incarnation={old}", None, 409),
-        await rest.post(f"{WEB_1}/undrain?incarnation={old}", None, 409),
         await rest.put(f"{page}?incarnation={old}", {"kind": "ttl", "ttl": 1}, 409),
         await rest.post(f"{page}/report?incarnation={old}", {"status": "critical"}, 409),
         await rest.delete(f"{page}?incarnation={old}", 409),
@@ -196,10 +195,10 @@ async def test_renewal_extends_the_lease(rest: RestHarness) -> None:
 
 async def test_undrain_restores_the_instance(rest: RestHarness) -> None:
     await rest.register("web", "web-1")
-    await rest.post(f"{WEB_1}/drain", None)
+    await rest.put(f"{WEB_1}/drain", {}, 200)
     assert (await rest.get("/api/v1/services/web"))["instances"] == []
 
-    await rest.post(f"{WEB_1}/undrain", None, 200)
+    await rest.delete(f"{WEB_1}/drain", 200)
 
     (back,) = (await rest.get("/api/v1/services/web"))["instances"]
     assert back["health"] == "passing"
@@ -210,7 +209,6 @@ async def test_unknown_instance_cannot_be_changed(rest: RestHarness) -> None:
         ("renew", None),
         ("health", {"health": "passing"}),
         ("drain", None),
-        ("undrain", None),
     ):
         problem = await rest.post(f"{WEB_1}/{operation}", body, 404)
         assert problem["code"] == "unknown-service", operation
@@ -221,7 +219,6 @@ async def test_unknown_instance_cannot_be_changed(rest: RestHarness) -> None:
         ("renew", None),
         ("health", {"health": "passing"}),
         ("drain", None),
-        ("undrain", None),
     ):
         problem = await rest.post(f"{WEB_1}/{operation}", body, 404)
         assert problem["code"] == "unknown-instance", operation

@@ -79,18 +79,18 @@ function details(instance) {
   );
 }
 
-function actions({ id, incarnation, health, weight, cause }, path) {
+function actions({ id, incarnation, weight, cause }, path) {
   const action = (label, effect, act, fields = () => []) =>
     button(label, () => confirm(label, id, effect, act, ...fields()));
   // Pin the incarnation, so that an action cannot affect a newer process with the same id.
   const incarnationQuery = `?incarnation=${incarnation}`;
-  const isInMaintenance = ["maintenance", "maintenance_down"].includes(cause);
+  const isDrained = ["maintenance", "maintenance_down"].includes(cause);
   const comesBack = t(
     "The instance will receive calls again if it is healthy.",
     "只要实例健康，消费者就会重新向它发起调用。",
   );
-  async function drain() {
-    const { watchers, unseen, unreached } = await send("POST", `${path}/drain`, { incarnation, deadline: 5 });
+  async function drain(form) {
+    const { watchers, unseen, unreached } = await send("PUT", `${path}/drain`, { why: form.why, deadline: 5 });
     const seen = watchers - unseen;
     const nodes = unreached.join(", ");
     return t(
@@ -99,19 +99,18 @@ function actions({ id, incarnation, health, weight, cause }, path) {
       `已摘流，${watchers} 个订阅者中 ${seen} 个已确认。` + (nodes && `不可达节点（${nodes}）上的订阅者未计入。`),
     );
   }
-  const drainOrUndrain =
-    health === "draining"
-      ? action(t("Undrain", "恢复流量"), comesBack, () => send("POST", `${path}/undrain${incarnationQuery}`))
+  return [
+    isDrained
+      ? action(t("Undo drain", "恢复流量"), comesBack, () => send("DELETE", `${path}/drain`))
       : action(
           t("Drain", "摘流"),
           t(
-            "The instance will stop receiving new calls. Calls in flight are not affected. You can undo this.",
-            "它将不再接收新调用，进行中的调用不受影响。此操作可以撤销。",
+            "The instance will receive no new calls until you undo the drain, even if it restarts. Calls in flight are not affected.",
+            "在你恢复流量之前，实例将不再接收新调用，重启后仍然如此。进行中的调用不受影响。",
           ),
           drain,
-        );
-  return [
-    !isInMaintenance && drainOrUndrain,
+          () => [h("label", t("Reason", "原因"), h("input", { name: "why" }))],
+        ),
     action(
       t("Set weight", "设置权重"),
       t(
@@ -127,17 +126,6 @@ function actions({ id, incarnation, health, weight, cause }, path) {
         ),
       ],
     ),
-    isInMaintenance
-      ? action(t("End maintenance", "结束维护"), comesBack, () => send("DELETE", `${path}/maintenance`))
-      : action(
-          t("Begin maintenance", "进入维护"),
-          t(
-            "The instance will receive no new calls until you end maintenance, even if its provider restarts.",
-            "实例将不再接收新调用，直到你结束维护。提供者重启后仍然有效。",
-          ),
-          (form) => send("PUT", `${path}/maintenance`, { why: form.why }),
-          () => [h("label", t("Reason", "原因"), h("input", { name: "why" }))],
-        ),
     action(
       t("Deregister", "注销"),
       t(

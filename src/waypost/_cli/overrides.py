@@ -1,0 +1,60 @@
+"""Show the drains, weights and metadata that operators have set, and how to undo them."""
+
+import shlex
+
+import click
+from msgspec.structs import replace
+
+import waypost
+from waypost._cli import output
+from waypost._cli.client_calls import client_command, in_namespace
+from waypost._cli.terminal import echo, warn
+from waypost._client.registry import core_of
+from waypost._protocol.overrides import InstanceOverride
+from waypost.model import namespace_of
+
+
+@click.command(
+    "overrides", short_help="List the drains, weights and metadata that operators have set."
+)
+@click.argument("name", default="")
+@client_command("list the overrides")
+async def list_overrides(registry: "waypost.Registry", name: str) -> None:
+    """List the drains, weights and metadata that operators have set for NAME, or for all services.
+
+    The list includes instances that are not registered at the moment.
+    """
+    listed = await registry.overrides(name)
+    if not name:
+        listed = replace(listed, overrides=in_namespace(registry, listed.overrides))
+    if output.is_for_people():
+        lines = [override_text(registry, each) for each in listed.overrides]
+        echo(*lines or ["There are no overrides."])
+    else:
+        output.print_json(listed)
+    if listed.has_more:
+        warn("The list was too long and is incomplete. List the overrides of one service.")
+
+
+def override_text(registry: "waypost.Registry", override: InstanceOverride) -> str:
+    """Describe an override on one line, which ends with the command that undoes it."""
+    values = [f"{key}={value}" for key, value in override.meta.items()]
+    if override.weight is not None:
+        values.append(f"weight {override.weight:g}")
+    if override.enabled:
+        values.append("enabled")
+    undo = undo_command(registry, override.service, override.id)
+    if override.enabled is False:
+        values.append(f"drained ({override.why})" if override.why else "drained")
+    else:
+        undo += " --overrides"
+    if override.expires_in_ms is not None:
+        values.append(f"not registered, expires {output.expiry_text(override.expires_in_ms)}")
+    return f"{override.service}/{override.id} at {override.host}: {', '.join(values)}. Undo: {undo}"
+
+
+def undo_command(registry: "waypost.Registry", service: str, instance_id: str) -> str:
+    """Return the command that ends a drain. ``service`` is a full name."""
+    if core_of(registry).namespace.name and not namespace_of(service):
+        service = f"/{service}"
+    return shlex.join(["waypost", "drain", "--undo", service, instance_id])
