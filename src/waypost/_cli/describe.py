@@ -173,7 +173,7 @@ def _print(registry: "waypost.Registry", shown: _Description) -> None:
         "Versions": list(map(_version_text, details.versions)) or ["none"],
         "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
         "Rollout": [_rollout_text(shown.rollout)],
-        "Traffic": [_traffic_text(shown.traffic), *_report_lines(shown.traffic)],
+        "Traffic": [_traffic_text(shown.traffic), *_report_lines(shown.traffic, details.versions)],
         "By version": _ranked((e.version, e.current) for e in shown.traffic.versions if e.current),
         "By instance": _ranked((each.id, each.current) for each in shown.traffic.instances),
         "Callers": _caller_lines(shown.traffic, details.called_by),
@@ -256,18 +256,24 @@ def _traffic_text(traffic: ServiceTraffic) -> str:
     return _figures_text(traffic.current)
 
 
-def _report_lines(traffic: ServiceTraffic) -> list[str]:
+def _report_lines(traffic: ServiceTraffic, shares: Sequence[VersionShare]) -> list[str]:
     now = traffic.current
     if now is None:
         return []
     lines = [f"last 30 s, sources: {sources_text(now.sources, now.unaccounted)}"]
+    if traffic.is_partial:
+        lines[0] += ". Some data is missing, because it exceeds the limits."
     if statuses := [f"{name} ({count:,})" for name, count in now.statuses.items()]:
         lines.append(f"statuses: {', '.join(statuses)}")
     if traffic.providers and len(now.sources) > 1:
         # The providers may know a cause that the consumers do not, such as "exception".
         lines.append(f"as the providers see it: {_figures_text(traffic.providers)}")
-    if traffic.is_partial:
-        lines.append("Some data is missing, because it exceeds the limits.")
+    called = {each.version for each in traffic.versions if each.current and each.current.requests}
+    if strays := [e.version or "(none)" for e in shares if not e.share and e.version in called]:
+        lines.append(
+            f"These versions have no share, but receive calls: {', '.join(strays)}. If this lasts "
+            "over a minute, a caller has an old list of instances. Check the logs of the gateways."
+        )
     return lines
 
 

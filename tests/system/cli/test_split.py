@@ -94,7 +94,6 @@ def test_history_shows_splits_between_instance_changes(
 @pytest.mark.parametrize(
     ("arguments", "action"),
     [
-        ("", "list the splits"),
         ("orders", "get the split of orders"),
         ("orders 2.14=100", "set the split of orders"),
         ("orders --remove", "remove the split of orders"),

@@ -29,7 +29,7 @@ async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> 
 
     async with Cluster(tmp_path, spares="d") as cluster:
         await cluster.start()
-        a, b, _, joined = cluster.addresses.values()
+        a, _, _, joined = cluster.addresses.values()
         async with waypost.connect(a, cache_dir=None) as registry:
             async with registry.register("orders", id="o-1", port=1) as registration:
                 await registration.set_health("warning", "no database")

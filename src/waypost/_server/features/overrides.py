@@ -99,7 +99,7 @@ class OverrideOperations:
     async def begin_maintenance(
         self, key: InstanceKey, reason: str, *, is_down: bool = False
     ) -> None:
-        """Drain an instance as an operator, without a wait. A reason that is too long is truncated."""
+        """Drain an instance as an operator, without a wait. A long reason is truncated."""
         values = OperatorValues(
             enabled=False, why=reason[:REASON_CHARS_MAX], is_down=is_down, is_lasting=True
         )

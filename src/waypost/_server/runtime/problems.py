@@ -1,6 +1,6 @@
 """The list of a node's current problems, from which all health signals derive.
 
-``waypost status``, ``doctor``, ``top``, ``/readyz``, the ``waypost_problems`` metric, the console
+``waypost status``, ``doctor``, ``/readyz``, the ``waypost_problems`` metric, the console
 and the log all read this list, so they cannot disagree. To report a new failure, add a source.
 
 The list is computed from its sources whenever it is read, so a problem disappears as soon as its

@@ -7,14 +7,12 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from itertools import chain
+from contextlib import asynccontextmanager, redirect_stdout, suppress
 from typing import Any
 
 import httpx
 import msgspec
 import pytest
-from rich.console import Console
 
 import waypost
 from tests.support.native_peer import Peer
@@ -22,10 +20,10 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.exposition import parse_metrics
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._cli import top
+from waypost._cli import describe
 from waypost._client.registry import core_of
 from waypost._protocol import wire
-from waypost._protocol.diagnostics import Overview, ServiceTraffic
+from waypost._protocol.diagnostics import ServiceTraffic
 from waypost._protocol.identities import Grants
 from waypost._protocol.rollouts import VersionShare
 from waypost._protocol.tally import Tally
@@ -78,13 +76,12 @@ async def make_calls(registry: waypost.Registry, good: int, bad: int = 0) -> Non
                     raise KeyError
 
 
-def rendered(screen: Any) -> list[list[str]]:
-    Console(file=(text := io.StringIO()), width=80).print(screen)
-    return [line.split() for line in text.getvalue().splitlines()]
-
-
-def text_of(screen: Any) -> str:
-    Console(file=(text := io.StringIO()), width=200).print(screen)
+async def described(address: str, service: str) -> str:
+    """Return the screen of ``waypost describe``, on one line."""
+    async with waypost.connect(address, cache_dir=None) as registry:
+        shown = await describe._collect(registry, service)
+        with redirect_stdout(io.StringIO()) as text:
+            describe._print(registry, shown)
     return " ".join(text.getvalue().split())
 
 
@@ -96,8 +93,7 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
     ):
         assert (await harness.get("overview"))["services"][0]["traffic"] is None
         assert (await harness.get("traffic/orders"))["current"] is None
-        silent = msgspec.convert(await harness.get("overview"), Overview)
-        assert "1 without reports" in " ".join(chain(*rendered(top._screen(silent, []))))
+        assert (await harness.get("overview"))["without_reports"] == 1
         await make_calls(registry, 15, 5)
         core = core_of(registry)
         assert core.traffic is not None
@@ -116,13 +112,8 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
             assert (figures["requests"], figures["error_rate"]) == (20, 0.25)
         assert service["consumers"][0]["consumer"] == graph["dependencies"][0]["consumer"] == "shop"
 
-        one = await core.inspect(wire.Inspect("traffic", "Orders"))
-        lines = rendered(
-            top._traffic_screen("orders", msgspec.json.decode(one, type=ServiceTraffic))
-        )
-        assert [line[0] for line in lines if "25.0%" in line] == ["(all)", "1", "shop", "o-1"]
-        now = msgspec.json.decode(await core.inspect(wire.Inspect("overview")), type=Overview)
-        assert [line[0] for line in rendered(top._screen(now, [])) if "25.0%" in line] == ["orders"]
+        screen = await described(harness.address, "Orders")
+        assert re.findall(r"(\S+) \S+ req/s, 25.0%", screen) == ["Traffic", "1:", "o-1:", "shop:"]
 
         text = (await harness.server.request("/metrics")).text
         samples = {
@@ -151,18 +142,13 @@ async def test_views_say_why_calls_fail_and_who_reports_them() -> None:
         await harness.close_slots()
         await wait_until(lambda: harness.traffic.call_health.failing, "the service is failing")
 
-        now = text_of(top._screen(msgspec.convert(await harness.get("overview"), Overview), []))
-        assert re.search("ghost 0 of 0 .* 100.0% no_instance - grpc no instances", now)
-        assert re.search("orders 1 of 1 .* exception - grpc, provider, 75% unaccounted", now)
-        assert "silent 1 of 1 - - - not measured" in now
-        assert "orders (from its providers; mostly exception; sources: grpc, provider, 75%" in now
-        for name, words in {
-            "orders": "send 75% of the requests. Statuses: exception (30), unknown (10)",
-            "ghost": "calls of other consumers are missing. Statuses: no_instance (7)",
-            "silent": "not measured",
-        }.items():
-            traffic = msgspec.convert(await harness.get(f"traffic/{name}"), ServiceTraffic)
-            assert words in text_of(top._traffic_screen(name, traffic))
+        for name, words in (
+            ("orders", "from its providers; mostly exception"),
+            ("orders", "grpc, provider, 75% unaccounted statuses: exception (30), unknown (10)"),
+            ("ghost", "statuses: no_instance (7)"),
+            ("silent", "no consumer or provider has reported calls"),
+        ):
+            assert words in await described(harness.address, name)
 
         await enforce(harness.server, {"shop": Grants(resolve=("orders",))})
         listed = (await harness.get("overview", 200, token_for("shop")))["services"]
@@ -213,7 +199,7 @@ async def test_attempt_counts_for_the_version_at_its_start() -> None:
         assert [version for _, _, version, *_ in reporter.tally.attempts] == ["1"]
 
 
-async def test_top_warns_of_calls_to_a_version_without_a_share() -> None:
+async def test_describe_warns_of_calls_to_a_version_without_a_share() -> None:
     async with traffic_harness() as harness:
         rows = [InstanceCounts("o-1", "1", Counts(20))]
         harness.traffic.report("", TrafficReport("edge", 1, {"orders": rows}))
@@ -221,10 +207,8 @@ async def test_top_warns_of_calls_to_a_version_without_a_share() -> None:
         seen = msgspec.convert(await harness.get("traffic/orders"), ServiceTraffic)
 
     for version, share, is_stray in ("1", 100, False), ("1", 0, True), ("2", 0, False):
-        screen = top._traffic_screen(
-            "orders", seen, [VersionShare(version, "rejected", 1, share, "")]
-        )
-        assert ("no share, but receive calls: 1." in text_of(screen)) == is_stray
+        lines = describe._report_lines(seen, [VersionShare(version, "rejected", 1, share, "")])
+        assert ("no share, but receive calls: 1." in lines[-1]) == is_stray
 
 
 async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -237,9 +221,7 @@ async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.Monk
         ):
             await wait_until(lambda: harness.seen, "the node has a report")
             await harness.close_slots()
-            seen = msgspec.convert(await harness.get("traffic/orders"), ServiceTraffic)
-            lines = rendered(top._traffic_screen("orders", seen))
-            assert {line[0] for line in lines if "overdue)" in line} >= {"(all)", "1", "o-1"}
+            assert (await described(harness.address, "orders")).count("1 overdue") >= 3
             assert (
                 "waypost_traffic_overdue_total{" in (await harness.server.request("/metrics")).text
             )
