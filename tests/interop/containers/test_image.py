@@ -100,7 +100,7 @@ def test_single_node_keeps_its_data_in_a_new_container(tmp_path: Path) -> None:
         up(compose)
 
         assert "@waypost:8300" in server
-        run(*WAYPOST, "services", "--server", server.replace("@waypost:", "@127.0.0.1:"))
+        run(*WAYPOST, "list", "services", "--server", server.replace("@waypost:", "@127.0.0.1:"))
 
 
 def test_cluster_survives_one_failure_and_is_unhealthy_after_two(tmp_path: Path) -> None:

@@ -35,8 +35,8 @@ async def test_service_and_agent_outlive_three_rotations(tmp_path: Path) -> None
             kube.request("POST", f"{ACCOUNTS}/orders/token", json=request)["status"]["token"]
         )
 
-    async def trust(*words: str) -> dict[str, object]:
-        command = [*WAYPOST, "trust", *words, "--json", "--server", connection_string_for(node)]
+    async def run(*words: str) -> dict[str, object]:
+        command = [*WAYPOST, *words, "--json", "--server", connection_string_for(node)]
         return dict(json.loads(await asyncio.to_thread(subprocess.check_output, command)))
 
     with Kubernetes(tmp_path / "kube") as kube:
@@ -45,7 +45,8 @@ async def test_service_and_agent_outlive_three_rotations(tmp_path: Path) -> None
         try:
             await administer(node, "secure")
             await administer(node, "enforce")
-            added = await trust(
+            added = await run(
+                "trust",
                 *("add", "prod", "--issuer", f"https://127.0.0.1:{kube.port}"),
                 *("--audience", "waypost", "--subject", "system:serviceaccount:default:{name}"),
                 *("--register", "{name}", "--agent", "m1", "--lifetime", "6s"),
@@ -70,8 +71,8 @@ async def test_service_and_agent_outlive_three_rotations(tmp_path: Path) -> None
                     await wait_until(lambda: newest not in tokens)  # noqa: B023
                     assert list(catalog.records("orders")) == registered
                     assert (await agent.get("health/service/orders", token=reader)).json()
-            assert "prod" in str(await trust("list"))
-            await trust("remove", "prod")
+            assert "prod" in str(await run("list", "trust-rules"))
+            await run("trust", "remove", "prod")
             with pytest.raises(Unauthenticated):
                 await read_status(server)
         finally:

@@ -116,7 +116,7 @@ def test_rules_name_only_existing_options() -> None:
         ("resolve a --meta k=1 --meta k=2", "--meta"),
         ("secure --back --anyway", "--anyway"),
         ("serve --without dns,nacos --dns-forward 127.0.0.1", "--dns-forward"),
-        ("services --data-dir . --server 127.0.0.1:1", "--server"),
+        ("list services --data-dir . --server 127.0.0.1:1", "--server"),
         ("snapshot save file --http 127.0.0.1:1 --data-dir .", "--data-dir"),
         ("sync diff --from consul://127.0.0.1:1 --hold 1s", "--hold"),
         ("sync diff --from consul://127.0.0.1:1?dc=a&dc=b", "dc"),
