@@ -96,7 +96,7 @@ $(VENV)/.shop: $(VENV)/.package examples/shop/requirements.txt
 	$(INSTALL) --requirement examples/shop/requirements.txt
 	@touch $@
 
-shop: $(VENV)/.shop  ## Run the example system of docs/tutorials/shop.md until Ctrl-C
+shop: $(VENV)/.shop  ## Run the example system in examples/shop until Ctrl-C
 	@$(BIN)/python examples/shop/shop.py up
 
 docs: $(VENV)/.docs  ## Build the documentation site in site/

@@ -17,7 +17,7 @@ def product(_request: HttpRequest, product_id: int) -> JsonResponse:
     if product_id not in PRODUCTS:
         raise Http404
     found = PRODUCTS[product_id]
-    if VERSION == "half-price":  # This is the change that the tutorial tests in a lane.
+    if VERSION == "half-price":  # This is a change to try in a lane.
         found = found | {"cents": found["cents"] // 2}
     return JsonResponse(found)
 

@@ -1,6 +1,5 @@
 """Simulated customers place orders at the storefront, and count the orders that fail."""
 
-import os
 import random
 import sys
 import time
@@ -17,8 +16,7 @@ REPORT_S = 2
 def main() -> None:
     placed = failed = 0
     report_at = 0.0
-    url = os.environ.get("SHOP_GATEWAY", "http://storefront.waypost")
-    with httpx.Client(base_url=url, timeout=10) as client:
+    with httpx.Client(base_url="http://storefront.waypost", timeout=10) as client:
         while True:
             order = {"product": random.randint(1, 3), "quantity": random.randint(1, 4)}
             try:

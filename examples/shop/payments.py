@@ -1,4 +1,4 @@
-"""The payments service (gRPC) charges for orders. Version 2.0 has a bug, for the tutorial."""
+"""The payments service (gRPC) charges for orders. Version 2.0 has a bug, to show a rollback."""
 
 import random
 from concurrent.futures import ThreadPoolExecutor

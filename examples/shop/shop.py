@@ -14,8 +14,6 @@ import tomllib
 from pathlib import Path
 
 import click
-import gateway
-import httpx
 import processes
 from processes import HERE, RUN
 
@@ -67,8 +65,6 @@ def start_cluster() -> None:
 def start_instance(service: str, version: str, lane: str = "") -> str:
     name = f"{service}-{len(processes.names(service)) + 1}"
     options = f"--id {name} --version {shlex.quote(version)}"
-    if service == "storefront":
-        options += " --linger 3s"  # A gateway learns of a drain only at its next poll.
     processes.start(
         name,
         f"waypost run {service} {options} -- {PYTHON} {SERVICES[service]}",
@@ -80,38 +76,6 @@ def start_instance(service: str, version: str, lane: str = "") -> str:
 
 def token_of(identity: str) -> str:
     return (RUN / f"{identity}.waypost").read_text().removeprefix("WAYPOST=").partition("@")[0]
-
-
-def start_customers(**variables: str) -> None:
-    earlier_counts = processes.log("customers").count("Orders:")
-    processes.start("customers", f"waypost run -- {PYTHON} customers", **variables)
-    processes.wait_for_output("customers", "Orders:", times=earlier_counts + 1)
-
-
-def start_gateway() -> None:
-    """Start Traefik, and make the customers use it."""
-    if shutil.which("traefik") is None:
-        sys.exit("The gateway needs Traefik 3. Install it, so that 'traefik' is on your PATH.")
-    processes.start(
-        "gateway",
-        "gateway",
-        WAYPOST=f"@{RUN}/gateway.waypost",
-        SHOP_NODE=CONSOLE,
-        SHOP_TOKEN=token_of("gateway"),
-    )
-    processes.wait(lambda: gateway_has_route() or not processes.is_running("gateway"))
-    if not gateway_has_route():
-        sys.exit(f"The gateway did not start. Its output was:\n{processes.log('traefik')}")
-    if processes.is_running("customers"):
-        processes.stop("customers")
-    start_customers(SHOP_GATEWAY=f"http://{gateway.ADDRESS}")
-
-
-def gateway_has_route() -> bool:
-    with contextlib.suppress(httpx.TransportError):
-        response = httpx.get(f"http://{gateway.ADDRESS}/orders/", trust_env=False)
-        return response.headers.get("server") == "uvicorn"
-    return False
 
 
 def write_environment() -> None:
@@ -137,14 +101,17 @@ def open_shop() -> None:
     print("Starting the services...", flush=True)
     for name in [start_instance(service, "1.0") for service in FIRST_INSTANCES]:
         processes.wait_for_output(name, REGISTERED)
-    start_customers(WAYPOST=f"@{RUN}/customers.waypost")
+    processes.start(
+        "customers", f"waypost run -- {PYTHON} customers", WAYPOST=f"@{RUN}/customers.waypost"
+    )
+    processes.wait_for_output("customers", "Orders:")
     write_environment()
     print(
         "\nThe shop is open.\n\n"
         f"  Console:      {CONSOLE}/\n"
         f"  Log in with:  {token_of('admin')}\n"
         f"  Commands:     source {shlex.quote(os.path.relpath(RUN / 'env'))}\n"
-        "  Tutorial:     docs/tutorials/shop.md\n\n"
+        "  Guide:        examples/shop/README.md\n\n"
         "Press Ctrl-C to stop the shop and delete its data.\n",
         flush=True,
     )
@@ -193,17 +160,15 @@ def up() -> None:
 
 
 @shop.command()
-@click.argument("name", type=click.Choice([*SERVICES, *NODES, "gateway"]))
+@click.argument("name", type=click.Choice([*SERVICES, *NODES]))
 @click.option("--version", default="1.0", help="The version of the service.")
 @click.option("--lane", default="", help="Start the catalog in this lane, as a developer.")
 def start(name: str, version: str, lane: str) -> None:
-    """Start another instance of a service, restart a node, or start the gateway."""
+    """Start another instance of a service, or restart a node."""
     if name in NODES:
         earlier_starts = processes.log(name).count(NODE_READY)
         start_node(name)
         processes.wait_for_output(name, NODE_READY, times=earlier_starts + 1)
-    elif name == "gateway":
-        start_gateway()
     else:
         name = start_instance(name, version, lane)
         processes.wait_for_output(name, REGISTERED)

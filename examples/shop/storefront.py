@@ -1,6 +1,5 @@
 """The storefront (FastAPI) takes orders. It calls the catalog and the payments service by name."""
 
-import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from uuid import UUID
@@ -12,7 +11,6 @@ import receipts
 from fastapi import FastAPI, HTTPException
 from fastapi.concurrency import run_in_threadpool
 from pydantic import BaseModel, PositiveInt
-from release import VERSION
 
 
 class Order(BaseModel):
@@ -35,9 +33,6 @@ app = FastAPI(lifespan=lifespan)
 
 @app.put("/orders/{order_id}")
 async def place_order(order_id: UUID, order: Order) -> dict[str, str | int]:
-    if VERSION == "2.0" and random.random() < 0.3:  # This is the bug of the gateway tutorial.
-        raise HTTPException(500, "The basket is lost.")
-
     response = await app.state.http.get(f"http://catalog.waypost/products/{order.product}")
     if response.status_code == 404:
         raise HTTPException(404, "The product does not exist.")

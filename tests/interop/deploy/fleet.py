@@ -1,4 +1,4 @@
-"""Run a registry and service replicas as processes, as docs/how-to/deploy-services.md shows."""
+"""Run a registry and service replicas as processes, as docs/how-to/hooks.md shows."""
 
 import asyncio
 import os
@@ -22,7 +22,9 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 from waypost._client.desired_state import PLACEHOLDER_PORT
 
-PAGE = (ROOT / "docs/how-to/deploy-services.md").read_text()
+PAGE = "".join(
+    (ROOT / "docs/how-to" / name).read_text() for name in ("hooks.md", "deploy-services.md")
+)
 FILES = dict(re.findall(r'^```\w+ title="(\S+)"\n(.*?)^```', PAGE, re.MULTILINE | re.DOTALL))
 COMMANDS = {name: line for line, name in re.findall(r"^([a-z].*?) {3,}# (.*)$", PAGE, re.MULTILINE)}
 PROGRAMS = Path(sys.executable).parent

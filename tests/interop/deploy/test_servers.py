@@ -1,4 +1,4 @@
-"""Run the application servers in docs/how-to/deploy-services.md as real processes."""
+"""Run the application servers in docs/how-to/hooks.md as real processes."""
 
 import asyncio
 import json

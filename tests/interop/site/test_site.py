@@ -107,7 +107,7 @@ def test_first_screen_shows_installation_and_code(url: str) -> None:
         browser.set_viewport_size({"width": 1280, "height": 720})
         browser.goto(url)
 
-        for text in ("pip install", "waypost.asgi.registered"):
+        for text in ("pip install", "FastAPI()"):
             expect(browser.locator("code", has_text=text).first).to_be_in_viewport()
 
 
