@@ -5,7 +5,6 @@ python -m tests.system.procedures.one_machine PAGE DIRECTORY
 
 import math
 import os
-import re
 import sys
 from pathlib import Path
 
@@ -15,21 +14,13 @@ from tests.system.procedures.guides import blocks
 HEADING = "Try it on one machine"
 
 
-def script_of(page: str) -> str:
-    """Return the section's commands. Those marked ``# Fails: TEXT`` must fail with that text."""
-    script = blocks(HEADING, pages=[page])
-    # Installing needs a package index, so the nodes restart with the build under test.
-    script = re.sub(r"(?m)^(python3 -m venv|pip install) .*\n", "", script)
-    return re.sub(r"(?m)^(.*)# Fails: (.*)$", r"{ ! \1 2>&1; } | grep '\2'", script)
-
-
 def main(page: str, directory: str) -> int:
     environment = {key: value for key, value in os.environ.items() if "WAYPOST" not in key} | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "TMPDIR": directory,
         "XDG_CACHE_HOME": directory,
     }
-    command = ["bash", "-e", "-o", "pipefail", "-c", script_of(page)]
+    command = ["bash", "-e", "-o", "pipefail", "-c", blocks(HEADING, pages=[page])]
     return run_process(
         command,
         cwd=directory,

@@ -305,6 +305,16 @@ def maintain_instance(m: GuideMachines) -> None:
     m.run("a", deregister)
 
 
+@procedure("scripted", "Give teammates access")
+def admit_and_revoke_teammate(m: GuideMachines) -> None:
+    allow, revoke = commands("Give teammates access")
+    m.run("a", allow)
+    bob = re.sub(r"@[^#]*", f"@{m.hosts['a']}", Path("bob.waypost").read_text().strip())
+    m.run("d", "waypost list services", server=bob)
+    m.run("a", revoke)
+    m.run("d", "waypost list services", server=bob, code=4)
+
+
 @procedure("scripted", "Register a service with a token")
 def wrap_program(m: GuideMachines) -> None:
     _, command = commands("Register a service with a token")
@@ -321,7 +331,7 @@ def wrap_program(m: GuideMachines) -> None:
     )
 
 
-@procedure("scripted", "Leader failure", "WaypostMemberDown", "WaypostSlowDisk")
+@procedure("scripted", "WaypostMemberDown", "WaypostSlowDisk")
 def restart_leader_on_another_disk(m: GuideMachines) -> None:
     leader = m.cluster("a")["leader"]
     other = "b" if leader == "a" else "a"

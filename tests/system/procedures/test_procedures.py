@@ -13,9 +13,7 @@ from tests.system.procedures.procedures import FAILED, SCENARIOS, TESTED
 
 OVERVIEWS = {
     "Change a running cluster",
-    "Cluster versions",
     "Common symptoms",
-    "Compatibility policy",
     "Grants",
     "Know what the signals miss",
     "Limits",
@@ -34,17 +32,12 @@ ELSEWHERE = {
     "Roll back": "tests/system/processes/test_upgrade.py",
     "Run under systemd": "tests/system/procedures/installation.py",
     "Schedule backups": "tests/system/procedures/installation.py",
-    "Slow disks, links and DNS": "tests/unit/consensus/core/test_slow_disks.py",
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
 }
 SLOW = {"alerts", "upkeep"}
 """The scenarios that only ``make test-long`` runs."""
-TRIALS = {
-    "docs/how-to/cluster.md": {"first", "second"},
-    "docs/how-to/backup.md": {"before"},
-    "docs/how-to/upgrade.md": {"first"},
-}
-"""The guides that can be tried on one machine, and the instances that they resolve at the end."""
+TRIAL = "docs/how-to/cluster.md"
+"""The guide that can be tried on one machine."""
 
 
 @pytest.mark.timeout(400)
@@ -69,14 +62,13 @@ def test_runbook_recovers_from_a_failed_entry(engine: str, tmp_path: Path) -> No
     assert result.code == 0
 
 
-@pytest.mark.parametrize("page", TRIALS)
-def test_guide_works_on_one_machine(page: str, tmp_path: Path) -> None:
-    result = run_in_namespace("tests.system.procedures.one_machine", page, tmp_path)
+def test_guide_works_on_one_machine(tmp_path: Path) -> None:
+    result = run_in_namespace("tests.system.procedures.one_machine", TRIAL, tmp_path)
     print(result.out)
 
     assert result.code == 0
     *_, resolved = (line for line in result.out.splitlines() if '"instances":[' in line)
-    assert {each["id"] for each in json.loads(resolved)["instances"]} == TRIALS[page]
+    assert {each["id"] for each in json.loads(resolved)["instances"]} == {"first", "second"}
 
 
 def test_cluster_of_the_readme_keeps_its_data_under_the_unit(tmp_path: Path) -> None:
@@ -87,6 +79,6 @@ def test_every_section_of_the_guides_has_a_test() -> None:
     headings = {heading for page in GUIDES for heading in sections(page)}
 
     assert headings - TESTED - {HEADING} == OVERVIEWS | ELSEWHERE.keys()
-    assert {page for page in GUIDES if HEADING in sections(page)} == TRIALS.keys()
+    assert {page for page in GUIDES if HEADING in sections(page)} == {TRIAL}
     assert not [heading for heading in OVERVIEWS if commands(heading)]
     assert all((ROOT / path).exists() for path in ELSEWHERE.values())
