@@ -290,17 +290,16 @@ def drain_instance(m: GuideMachines) -> None:
     m.run("a", "waypost deregister NAME", "web")
 
 
-@procedure("scripted", "Put an instance into maintenance")
-def maintain_instance(m: GuideMachines) -> None:
-    *_, deregister = commands("Take an instance out of use")
-    register, begin, show, end = commands("Put an instance into maintenance")
+@procedure("scripted", "Take a machine out for patching")
+def drain_machine(m: GuideMachines) -> None:
+    register, *_, deregister = commands("Take an instance out of use")
+    begin, end = commands("Take a machine out for patching")
     m.run("a", register, server=m.admin)
-    m.run("b", begin)
+    m.run("b", begin, "--host", "127.1.0.6")
     m.run("a", deregister)
-    assert "disk-swap" in m.run("b", show).out
     m.run("a", register, server=m.admin)
     assert m.call("a", "resolve", "web").code == 2
-    m.run("c", end)
+    m.run("c", end, "--host", "127.1.0.6")
     assert m.call("c", "resolve", "web").code == 0
     m.run("a", deregister)
 
