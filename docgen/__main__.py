@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from docgen import reference
-from waypost._cli.apply.tables import schema_text
+from docgen.reference.apply import schema_text
 
 ROOT = Path(__file__).parents[1]
 

@@ -7,7 +7,7 @@ from msgspec import inspect as types
 
 from docgen.reference.markdown import code, prose, table
 from waypost._cli.apply.files import value_text
-from waypost._cli.apply.tables import TABLES, RolloutTable, ServiceTable
+from waypost._cli.apply.tables import TABLES, ConfigurationFile, RolloutTable, ServiceTable
 from waypost._protocol.durations import DURATION_PATTERN
 from waypost.model._limits import ENTRIES_MAX, REQUEST_BYTES_MAX
 
@@ -36,8 +36,7 @@ def page() -> Iterator[str]:
     )
     yield (
         f"One command applies at most {ENTRIES_MAX:,} entries and {REQUEST_BYTES_MAX >> 20} MiB. "
-        "Editors can check the files with the [JSON Schema](apply.schema.json), which `waypost "
-        "export --schema` also prints."
+        "Editors can check the files with the [JSON Schema](apply.schema.json)."
     )
     for kind, cls in TABLES.items():
         yield from _section(f"{kind}.NAME", cls)
@@ -74,3 +73,14 @@ def _type(kind: types.Type) -> str:
             return f"list of {_type(kind.item_type)}s"
         case _:
             return _NAMES[type(kind)]
+
+
+def schema_text() -> str:
+    """Return the JSON Schema of a file, in draft 7, which all editors for TOML support."""
+    _, definitions = msgspec.json.schema_components(
+        [ConfigurationFile], ref_template="#/definitions/{name}"
+    )
+    root = definitions.pop(ConfigurationFile.__name__) | {"title": "Waypost configuration"}
+    schema = {"$schema": "http://json-schema.org/draft-07/schema#", **root}
+    encoded = msgspec.json.encode(schema | {"definitions": definitions})
+    return msgspec.json.format(encoded).decode() + "\n"

@@ -6,7 +6,6 @@ import click
 
 from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
-from waypost._cli.rollout import CHECK_VARIABLE, NOTIFY_VARIABLE
 from waypost._cli.serve.config import FILE
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE
@@ -62,9 +61,6 @@ VARIABLES = {
         "On",
         "`0`, `false`, `no` or `off` stops all traffic reports, which rollouts depend on.",
     ),
-    "WAYPOST_HTTP": ("", "An HTTP address for `waypost snapshot save`, if `WAYPOST` is not set."),
-    CHECK_VARIABLE: ("", "The `--check-url` of `waypost rollout`, which may contain a secret."),
-    NOTIFY_VARIABLE: ("", "The `--notify-url` of `waypost rollout`, which may contain a secret."),
     "XDG_CACHE_HOME": (
         "systemd's `$CACHE_DIRECTORY`, or `~/.cache`",
         (

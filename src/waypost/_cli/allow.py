@@ -35,7 +35,6 @@ from waypost._protocol.identities import (
     Grants,
     grants_text,
     sha256_of,
-    sha256_of_name,
     token_of,
     validate_identity_name,
 )
@@ -144,12 +143,6 @@ class _Delivery(msgspec.Struct, frozen=True):
     "gets this lifetime from now on, unless it was issued with the same one.",
 )
 @click.option(
-    "--certificate-name",
-    metavar="URI|HOST",
-    help="Authenticate xDS clients by this certificate name, such as a SPIFFE ID, instead of "
-    "by token. The certificate must be signed by the CA in 'serve --client-ca'.",
-)
-@click.option(
     "--replace", is_flag=True, help="Replace the permissions or the expiry of an existing identity."
 )
 @_token_options
@@ -162,7 +155,6 @@ def allow(
     viewer: bool,
     admin: bool,
     expires: float | None,
-    certificate_name: str | None,
     replace: bool,
     token_file: Path | None,
     file: Path | None,
@@ -189,12 +181,10 @@ def allow(
         grants = msgspec.structs.replace(grants, register=register, resolve=("*",))
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
     sha256 = sha256_of(token) if token else b""
-    if certificate_name:
-        token, sha256 = "", sha256_of_name(certificate_name)
     request = AccessRequest(
         "allow", name, grants, sha256, round((expires or 0) * 1000), replace, anyway
     )
-    is_new = not (token_file or certificate_name)
+    is_new = not token_file
     return run(
         _allow(server, request, token, _Delivery(file, token_only), is_new=is_new),
         f"{'change' if replace else 'create'} the identity {name}",

@@ -29,7 +29,6 @@ _ASIDE = ("what", "refused")
     metavar="TIME",
     help="How far back to read, such as 30m, 24h or 7d.",
 )
-@click.option("--by", metavar="NAME", help="Only show the entries of this identity.")
 @click.option(
     "--seen",
     is_flag=True,
@@ -38,7 +37,7 @@ _ASIDE = ("what", "refused")
 @click.option("--compare", is_flag=True, help="Check that all nodes have the same audit log.")
 @server_option
 @json_option
-def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) -> int | None:
+def audit(since: float, seen: bool, compare: bool, server: str) -> int | None:
     """Show the audit log of one node.
 
     The audit log records every write made with a token. Once authentication is enforced, it
@@ -49,18 +48,16 @@ def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) 
     """
     ago_ms = round(since * 1000)
     kind = wire.ACCESS_LOG if seen else wire.AUDIT
-    work = _compare(ago_ms, server) if compare else _audit(ago_ms, by, kind, server)
+    work = _compare(ago_ms, server) if compare else _audit(ago_ms, kind, server)
     return run(work, "read the audit log", server)
 
 
-async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
+async def _audit(ago_ms: int, kind: int, server: str) -> int:
     rows: list[tuple[str, ...]] = []
     async for chunk in read_audit(server, ago_ms, kind):
         for stored in chunk.splitlines():
             text = stored.decode()
             line = json.loads(text)
-            if by not in (None, line["by"]):
-                continue
             if output.is_for_people():
                 who = (line["time"], line["by"] or "registry", line["address"], line["protocol"])
                 if kind == wire.ACCESS_LOG:

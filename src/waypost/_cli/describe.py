@@ -249,8 +249,6 @@ def _version_text(shown: VersionShare) -> str:
 
 
 def _traffic_text(traffic: ServiceTraffic) -> str:
-    if not traffic.is_collected:
-        return "unknown, because the node runs with --no-traffic"
     if traffic.current is None:
         return "unknown, because no consumer or provider has reported calls"
     return _figures_text(traffic.current)

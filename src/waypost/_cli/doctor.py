@@ -20,7 +20,6 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.bundle import write_bundle
 from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option, with_secret
-from waypost._cli.port_holder import bind_error, find_holder
 from waypost._cli.secret_output import require_writable
 from waypost._cli.terminal import sentence
 from waypost._client.connection import ClientOrigin, Connection, open_connection
@@ -40,7 +39,7 @@ from waypost._server.transport.operator_socket import (
     find_operator_connection_string,
     operator_connection_string,
 )
-from waypost.errors import CorruptData, Unauthenticated, Unavailable, WaypostError
+from waypost.errors import CorruptData, Unauthenticated, WaypostError
 
 FSYNC_GOOD_MS: Final = 10.0
 """The highest p99 fsync latency that is still rated "good". etcd recommends the same limit."""
@@ -138,9 +137,6 @@ class Finding(msgspec.Struct, frozen=True):
     "string is accepted too.",
 )
 @secret_file_option
-@click.option("--port", default=8300, show_default=True, help="The native protocol port to check.")
-@click.option("--http-port", default=8500, show_default=True, help="The HTTP port to check.")
-@click.option("--dns-port", default=8600, show_default=True, help="The DNS port to check.")
 @click.option(
     "--bundle",
     is_flag=False,
@@ -156,9 +152,6 @@ def doctor(
     data_dir: Path | None,
     members: str | None,
     secret_file: str | None,
-    port: int,
-    http_port: int,
-    dns_port: int,
     bundle: Path | None,
 ) -> int:
     """Check this machine, a data directory and a cluster, and suggest fixes for any problems.
@@ -180,9 +173,7 @@ def doctor(
     if bundle is not None:
         write_bundle(bundle, parse_members(members or SERVER_DEFAULT).values(), registry)
         return exits.OK
-    ports = {"native port": port, "HTTP port": http_port, "DNS port": dns_port}
     found = [*check_clock(), check_files()]
-    found += [check_port(name, number, port) for name, number in ports.items()]
     if data_dir is not None:
         found += [*check_disk(data_dir), check_data(data_dir)]
     if members is not None:
@@ -264,39 +255,6 @@ def check_files() -> Finding:
     )
     text = f"{limit} Each client connection uses one open file."
     return Finding("open files", "bad" if most < FILES_BAD else "poor", text, remedy)
-
-
-def check_port(name: str, port: int, native_port: int) -> Finding:
-    """Check that a port is free. If the port is in use, report which process is using it."""
-    error = bind_error("127.0.0.1", port)
-    if error is None:
-        return Finding(name, "good", f"Port {port} is free.")
-    if isinstance(error, PermissionError):
-        remedy = "Use port 1024 or higher."
-        return Finding(name, "bad", f"Port {port} requires elevated privileges.", remedy)
-    holder = find_holder(port)
-    if holder is not None and "waypost" in holder.command:
-        return Finding(name, "note", f"Port {port} is in use by a Waypost node, {holder}.")
-    # The system may not name the owner, for example if the node belongs to another user.
-    if holder is None and asyncio.run(_is_node(native_port)):
-        who = "a Waypost node"
-        if port != native_port:
-            who = f"an unknown process, probably the Waypost node on port {native_port}"
-        return Finding(name, "note", f"Port {port} is in use by {who}.")
-    remedy = "Stop that process, or use another port."
-    return Finding(name, "bad", f"Port {port} is in use by {holder or 'another process'}.", remedy)
-
-
-async def _is_node(port: int) -> bool:
-    """Return True if a local port responds to a handshake, even if it rejects it."""
-    try:
-        connection = await open_connection(
-            Address("127.0.0.1", port), TIMEOUT_S, ClientOrigin(None)
-        )
-    except WaypostError as error:
-        return not isinstance(error, Unavailable)
-    connection.abort("The check is complete.")
-    return True
 
 
 def check_disk(directory: Path) -> list[Finding]:

@@ -1,4 +1,4 @@
-"""The ``waypost history`` command, and the history lookup for ``waypost resolve --at``."""
+"""The ``waypost history`` command."""
 
 from collections.abc import Sequence
 from operator import attrgetter
@@ -18,16 +18,12 @@ from waypost._protocol.diagnostics import (
     InstanceEvent,
     PastChange,
     PastChanges,
-    PastService,
     PastSplit,
 )
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.queries import select
+from waypost._protocol.json_views import InstanceView
 from waypost._protocol.routing import shares_text, witnesses_of
 from waypost._protocol.wire import Inspect
-from waypost.errors import NoInstance, UnknownService
-from waypost.model import Query
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -38,7 +34,6 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
 
 @click.command(short_help="Show recent changes and their causes.")
 @click.argument("name", default="")
-@click.option("--id", "only_id", default="", help="Only show changes to the instance with this id.")
 @click.option(
     "--since",
     "since_ms",
@@ -53,7 +48,7 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
 )
 @client_command("read the history")
 async def history(
-    registry: "waypost.Registry", name: str, only_id: str, since_ms: int | None, limit: int | None
+    registry: "waypost.Registry", name: str, since_ms: int | None, limit: int | None
 ) -> None:
     """Show recent changes to the instances and the split of the service NAME, or of all services.
 
@@ -67,7 +62,7 @@ async def history(
     limit = limit or (20 if since_ms is None else 1 << 30)
     changes, before = list[PastChange | PastSplit](), 0
     while len(changes) < limit:
-        request = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
+        request = Inspect("history", name, "", since_ms or 0, before, min(limit, LIMIT_MAX))
         page = msgspec.json.decode(await core_of(registry).inspect(request), type=PastChanges)
         changes += newest_first(page)
         if not page.is_complete:
@@ -142,34 +137,3 @@ def _split_cells(change: PastSplit) -> "tuple[Text, str]":
     event = "rollout" if change.why else "split"
     what = output.styled(event, "red" if change.event == "rolled_back" else "blue")
     return what, "; ".join(why.removesuffix(".") for why in whys if why)
-
-
-async def print_service_at(
-    registry: "waypost.Registry", name: str, at_ms: int, query: Query
-) -> None:
-    past = msgspec.json.decode(
-        await core_of(registry).inspect(Inspect("at", name, time_ms=at_ms)), type=PastService
-    )
-    records, then = select(past.records, query, past.rule), output.time_text(at_ms)
-    if past.uncertain:
-        warn(
-            "The state at that time is unknown for these instances, so they are shown as of "
-            f"their next change: {', '.join(past.uncertain)}."
-        )
-    if not output.is_for_people():
-        views = list(map(instance_view, records))
-        output.print_json(
-            {"service": name, "at_ms": at_ms, "instances": views, "uncertain": past.uncertain}
-        )
-    elif records:
-        output.print_instances(records, f"as of {then}, from the history")
-    if not past.records:
-        raise UnknownService(
-            f"The history shows no instance of this service at {then}. Run 'waypost history' "
-            "to list its changes."
-        )
-    if not records:
-        raise NoInstance(
-            f"No instance matched the filters at {then} ({len(past.records)} registered). Use "
-            "--health any to include unhealthy instances."
-        )

@@ -16,8 +16,6 @@ from waypost._cli.terminal import warn
 from waypost._protocol.identities import WITHOUT_TOKEN
 
 _COMMON: Final = ("--server", "--data-dir", "--secret-file", "--json")
-_AMBIENT_VARIABLES: Final = ("WAYPOST", "WAYPOST_HTTP")
-"""The variables that are set for all commands, so that each command may ignore them."""
 
 
 class Needs(NamedTuple):
@@ -47,17 +45,15 @@ _ETCD: Final = (
     Needs("--etcd-password-file", "--etcd-user"),
     Needs("--etcd-key", "--etcd-cert"),
 )
-_TOKEN_OPTIONS: Final = "--token-file --output --token-only"
 RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "agent": (Needs("--default-token-from", "--default-token-file"),),
     "allow": (
-        Excludes("--certificate-name", _TOKEN_OPTIONS),
         Excludes(
             " ".join(f"NAME={name}" for name in WITHOUT_TOKEN),
-            f"{_TOKEN_OPTIONS} --expires --certificate-name",
+            "--token-file --output --token-only --expires",
         ),
     ),
-    "audit": (Excludes("--compare", "--by --seen"),),
+    "audit": (Excludes("--compare", "--seen"),),
     "cluster init": _ETCD,
     "cluster rotate": (Excludes("--finish", "--to --without --with"),),
     "cluster switch": (
@@ -65,23 +61,14 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),
     ),
     "deregister": (Excludes("--machine", "NAME --namespace"),),
-    "doctor": (Excludes("--bundle", "--port --http-port --dns-port"),),
     "drain": (
         Excludes("--host", "NAME --overrides"),
         Excludes("--undo", "--reason --deadline"),
         Needs("--overrides", "--undo"),
     ),
-    "export": (Excludes("--schema", "--namespace --server --data-dir --secret-file"),),
-    "register": (
-        Needs("--check-interval --check-timeout", "--check"),
-        Excludes("--ttl=0", "--drain"),
-    ),
-    "resolve": (
-        Needs("--policy", "--one"),
-        Excludes("--at", "--one --lane --consistency --max-stale"),
-    ),
+    "register": (Needs("--check-interval", "--check"),),
     "run": (
-        Needs("--check-interval --check-timeout", "--check"),
+        Needs("--check-interval", "--check"),
         Needs("--port --host --id --weight --tag --meta --ttl --check --mcp --a2a", "NAME"),
         Needs("--drain --linger --stop-signal --load-from", "NAME"),
     ),
@@ -93,14 +80,11 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--tls-cert", "--tls-key"),
         Needs("--tls-key", "--tls-cert"),
         # A node opens the default HTTPS port only if other machines can reach it.
-        Needs("--tls-cert", "--https-port --xds-tls-port --dns-tls-port --host --cluster"),
-        Needs("--client-ca", "--xds-port --xds-tls-port"),
-        Excludes("--without=dns", "--dns-ttl --dns-forward --dns-tls-port --domain"),
+        Needs("--tls-cert", "--https-port --xds-tls-port --host --cluster"),
+        Excludes("--without=dns", "--dns-ttl --dns-forward --domain"),
         Excludes("--without=dns", "--dns-port", unless="--dns-port=0"),
-        Excludes("--without=mcp-a2a", "--mcp-a2a-domain"),
         Excludes("--without=consul", "--allow-query-token"),
     ),
-    "snapshot save": (Excludes("--http", "--server --data-dir --secret-file"),),
     "sync": (Excludes("OPERATION --dry-run", "--hold --ready-file"),),
 }
 """The rules of each command, by its path."""
@@ -162,9 +146,8 @@ def _given(context: click.Context) -> dict[str, object]:
     for parameter in context.command.params:
         source = context.get_parameter_source(str(parameter.name))
         value = context.params.get(str(parameter.name))
-        is_ambient = (
-            source is ParameterSource.ENVIRONMENT and parameter.envvar in _AMBIENT_VARIABLES
-        )
+        # This variable is set for all commands, so each command may ignore it.
+        is_ambient = source is ParameterSource.ENVIRONMENT and parameter.envvar == "WAYPOST"
         is_empty = value is False or value in (None, "", (), [], {}, set())
         if not (source is ParameterSource.DEFAULT or is_ambient or is_empty):
             given |= dict.fromkeys(names_of(parameter), value)

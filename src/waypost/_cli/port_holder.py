@@ -42,7 +42,7 @@ class PortHolder(msgspec.Struct, frozen=True, gc=False):
         return f"process {self.pid} ({command})"
 
 
-def bind_error(host: str, port: int, kind: int = socket.SOCK_STREAM) -> OSError | None:
+def _bind_error(host: str, port: int, kind: int) -> OSError | None:
     """Try to bind a socket to an address. Return None on success, or the error on failure."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, kind) as trial:
@@ -107,7 +107,7 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
 
 def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
     kinds = (socket.SOCK_STREAM, socket.SOCK_DGRAM)[: 1 + by_udp]
-    errors = (bind_error(host, port, kind) for kind in kinds)
+    errors = (_bind_error(host, port, kind) for kind in kinds)
     return any(error is not None and error.errno == errno.EADDRINUSE for error in errors)
 
 

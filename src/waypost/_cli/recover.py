@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.options import Word, json_option
+from waypost._cli.options import json_option
 from waypost._cli.terminal import echo
 from waypost._client.extras import require_server
 
@@ -24,18 +24,12 @@ if TYPE_CHECKING:
     metavar="DATA_DIR...",
 )
 @click.option(
-    "--engine",
-    type=Word(["raft", "paxos"]),
-    default=None,
-    help="The consensus engine of the recovered cluster. [default: unchanged]",
-)
-@click.option(
     "--accept-data-loss",
     is_flag=True,
     help="Skip the confirmation prompt. The writes after the last retained entry are lost.",
 )
 @json_option
-def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss: bool) -> int:
+def recover(directories: tuple[Path, ...], accept_data_loss: bool) -> int:
     """Recover a cluster that has permanently lost quorum, or cannot apply a log entry.
 
     Stop all surviving nodes, back up their data directories, and pass the directories as arguments.
@@ -49,7 +43,7 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
     require_server()
     from waypost._server.cluster.disaster_recovery import force, plan
 
-    recovery = plan(directories, engine=engine or "")
+    recovery = plan(directories)
     is_for_people = output.is_for_people()
     if is_for_people:
         output.print_table(

@@ -6,28 +6,23 @@ from typing import Any
 import click
 
 import waypost
-from waypost._balance import DEFAULT_POLICY, POLICIES, PolicyName, ServicePool
+from waypost._balance import DEFAULT_POLICY, ServicePool
 from waypost._balance.refusal import why_none
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
-from waypost._cli.options import Word, distinct_keys, duration, pair, parse_local_time
+from waypost._cli.options import Word
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.routing import RoutingRule
 from waypost.errors import NoInstance, Unauthenticated, UnknownService, did_you_mean
-from waypost.model import AS_OF_KEY, HEALTHS, Query, is_resolvable, lane_name, validate_lane
+from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable, lane_name, validate_lane
 
 
 @click.command(short_help="Look up the instances of a service.")
 @click.argument("name")
 @click.option("--one", is_flag=True, help="Pick a single instance, following the service's split.")
-@click.option(
-    "--policy",
-    type=Word(sorted(POLICIES)),
-    help=f"The load-balancing policy for --one. [default: {DEFAULT_POLICY}]",
-)
 @click.option(
     "--health",
     type=Word(["resolvable", "any", *HEALTHS]),
@@ -36,47 +31,17 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, is_resolvable, lane_name, v
     help="Only show instances in this health state. 'resolvable' matches the instances that "
     "should receive traffic, and 'any' matches all.",
 )
-@click.option(
-    "--tag", "tags", multiple=True, help="Only show instances with this tag. Can be repeated."
-)
-@click.option("--zone", default="", help="Only show instances in this zone.")
 @click.option("--version", default="", help="Only show this version, even if it gets no calls.")
 @click.option(
     "--lane",
     default="",
     help="Show the instances in this lane, or the ordinary ones if the lane has none.",
 )
-@click.option(
-    "--meta",
-    type=pair,
-    callback=distinct_keys,
-    metavar="KEY=VALUE",
-    multiple=True,
-    help="Only show instances with this metadata entry. Can be repeated.",
-)
-@click.option(
-    "--consistency",
-    type=Word(["default", "linearizable"]),
-    default="default",
-    show_default=True,
-    help="Use 'linearizable' to see every write acknowledged before this command.",
-)
-@click.option("--max-stale", type=duration, help="Fail if the data is older than this duration.")
-@click.option(
-    "--at",
-    "at_ms",
-    type=parse_local_time,
-    metavar="TIME",
-    help="Show the instances at a past time, such as 2h (ago), 02:50 or 2026-12-24T02:50.",
-)
 @client_command("resolve {name!r}")
 async def resolve(
     registry: "waypost.Registry",
     name: str,
     one: bool,
-    policy: PolicyName | None,
-    meta: tuple[tuple[str, str], ...],
-    at_ms: int | None,
     lane: str,
     **conditions: Any,
 ) -> None:
@@ -89,23 +54,9 @@ async def resolve(
     Exit codes: 0 success, 1 unknown service, 2 no usable instance,
     3 registry unavailable and no cached result, 4 token or request rejected.
     """
-    if at_ms is not None:
-        from waypost._cli.history import print_service_at
-
-        if at_ms > (time.time() + 1) * 1000:
-            raise click.UsageError("The time given for --at is in the future. Specify a past time.")
-        query = Query(
-            conditions["health"],
-            conditions["tags"],
-            conditions["zone"],
-            conditions["version"],
-            dict(meta),
-        )
-        await print_service_at(registry, name, at_ms, query)
-        return
     if lane:
         name = await _name_for(registry, name, validate_lane(lane))
-    result = await registry.resolve(name, meta=dict(meta), **conditions)
+    result = await registry.resolve(name, **conditions)
     core = core_of(registry)
     is_static = core.cache.is_static(core.namespace.full_name(name))
     if result.source in ("cache", "disk") and not is_static:
@@ -121,9 +72,7 @@ async def resolve(
             f"{result.age:.0f} s ago."
         )
     if one and records:
-        pool = ServicePool(
-            policy or DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name
-        )
+        pool = ServicePool(DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name)
         has_versions = len({each.instance.version for each in records}) > 1
         pool.replace(records, rule=await _rule_of(registry, name) if has_versions else None)
         records = (pool.pick().record,)

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Callable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +12,7 @@ from msgspec.structs import replace
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace
-from waypost._cli.options import Word, duration, with_options
+from waypost._cli.options import duration, with_options
 from waypost._cli.output import styled
 from waypost._cli.terminal import echo, warn
 from waypost._client.rollouts import follow
@@ -29,8 +28,6 @@ if TYPE_CHECKING:
     from rich.live import Live
     from rich.text import Text
 
-CHECK_VARIABLE: Final = "WAYPOST_CHECK_URL"
-NOTIFY_VARIABLE: Final = "WAYPOST_NOTIFY_URL"
 _PLAN: Final = RolloutPlan()
 _REPEAT_S: Final = 30.0
 """The longest pause between two lines in a pipe, so that a pipeline's log shows progress."""
@@ -71,16 +68,13 @@ def _percentages(text: str) -> tuple[float, ...]:
         ) from None
 
 
-def _number(unit: str, example: str) -> Callable[[str], float]:
-    """Return a parser for a number that may end with a unit."""
-
-    def number(text: str) -> float:
-        try:
-            return float(str(text).removesuffix(unit))
-        except ValueError:
-            raise click.BadParameter(f"{text!r} is not a number. Write {example}.") from None
-
-    return number
+def _factor(text: str) -> float:
+    try:
+        return float(str(text).removesuffix("x"))
+    except ValueError:
+        raise click.BadParameter(
+            f"{text!r} is not a number. Write a factor, such as 1.5x."
+        ) from None
 
 
 _plan_options: Final = with_options(
@@ -101,77 +95,18 @@ _plan_options: Final = with_options(
         help="How long the canary must have a healthy instance in each step.",
     ),
     click.option(
-        "--max-error-increase",
-        type=_number("%", "percentage points, such as 2%"),
-        default=f"{_PLAN.max_error_increase:g}%",
-        show_default=True,
-        metavar="PERCENT",
-        help="The percentage points by which the error rate may exceed 1.25 times the old "
-        "version's.",
-    ),
-    click.option(
         "--max-slowdown",
-        type=_number("x", "a factor, such as 1.5x"),
+        type=_factor,
         default=f"{_PLAN.max_slowdown:g}x",
         show_default=True,
         metavar="FACTOR",
         help="The factor by which the latency may exceed the old version's.",
     ),
     click.option(
-        "--warm-up",
-        type=duration,
-        default=f"{_PLAN.warm_up_ms // 1000}s",
-        show_default=True,
-        metavar="DURATION",
-        help="How long to ignore the latency of each new instance. Its errors still count.",
-    ),
-    click.option(
-        "--stall-timeout",
-        type=duration,
-        default=f"{_PLAN.stall_timeout_ms // 60_000}m",
-        show_default=True,
-        metavar="DURATION",
-        help="Fail if a canary that has registered has no healthy instance for this long.",
-    ),
-    click.option(
         "--deadline",
         type=duration,
         metavar="DURATION",
         help="Let a canary without enough calls run for this long in total, beyond its holds.",
-    ),
-    click.option(
-        "--require-evidence/--no-require-evidence",
-        help="Fail if the canary has had too few calls, instead of accepting it as not measured.",
-    ),
-    click.option(
-        "--on-failure",
-        type=Word(["rollback", "pause"]),
-        default=_PLAN.on_failure,
-        show_default=True,
-        help="Reject the version, or keep its share and wait for an operator.",
-    ),
-    click.option(
-        "--witness",
-        "witnesses",
-        multiple=True,
-        metavar="NAME",
-        help="Among the consumers, believe only this identity, or the logins of @RULE. Repeatable.",
-    ),
-    click.option(
-        "--check-url",
-        envvar=CHECK_VARIABLE,
-        default="",
-        metavar="URL",
-        help="A webhook that must respond with a 2xx status before each further step. "
-        f"[env: {CHECK_VARIABLE}]",
-    ),
-    click.option(
-        "--notify-url",
-        envvar=NOTIFY_VARIABLE,
-        default="",
-        metavar="URL",
-        help="A webhook that receives each change of the step or the state. "
-        f"[env: {NOTIFY_VARIABLE}]",
     ),
 )
 """The options whose names and units are those of ``Registry.start_rollout``."""
@@ -191,10 +126,11 @@ async def start(
     The version may start before or after this command. The registry runs the rollout, so it
     continues if you interrupt the command. Until it ends, the same command follows it again.
 
-    If 'waypost apply' has declared a plan for the service, that plan replaces the defaults.
+    If 'waypost apply' has declared a plan for the service, that plan replaces the defaults. It
+    also has the other settings, such as webhooks (see docs/reference/apply.md).
 
     \b
-    Exit codes: 0 accepted, 5 rejected or canceled, 6 paused with '--on-failure pause'.
+    Exit codes: 0 accepted, 5 rejected or canceled, 6 paused after a failure.
     """
     context = click.get_current_context()
     source_of = context.get_parameter_source
@@ -218,7 +154,7 @@ async def status(registry: "waypost.Registry", name: str, wait: bool) -> int:
 
     \b
     Exit codes: 0 in progress or accepted, 1 no rollout, 5 rejected or canceled,
-    6 paused with '--on-failure pause'.
+    6 paused after a failure.
     """
     return await _show(registry, await registry.rollout(name), follows=wait)
 

@@ -9,15 +9,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
-import msgspec
 
 from waypost._cli import exits, output
 from waypost._cli.client_calls import report_failure
-from waypost._cli.options import is_given, json_option, server_option
+from waypost._cli.options import json_option, server_option
 from waypost._cli.terminal import echo, sentence, warn
 from waypost._client.admin import read_backup
 from waypost._consensus.storage.files import sync_file, sync_to_disk
-from waypost.errors import CorruptData, Unavailable, WaypostError
+from waypost.errors import CorruptData, WaypostError
 
 if TYPE_CHECKING:
     from waypost._protocol.wire import Consistency
@@ -28,16 +27,6 @@ if TYPE_CHECKING:
         SnapshotFile,
     )
 
-_READ_BYTES: Final = 1 << 18
-"""The number of bytes to read at a time when downloading a snapshot.
-
-Reads of this size have negligible per-call overhead.
-"""
-_HTTP_TIMEOUT_S: Final = 30.0
-"""The socket timeout for downloading a snapshot over HTTP.
-
-The timeout is long, because the node may need time to prepare a large snapshot.
-"""
 _PROGRESS_EVERY_S: Final = 0.1
 """The minimum time between progress updates, to avoid flooding the terminal."""
 
@@ -51,20 +40,12 @@ def snapshot() -> None:
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @server_option
 @click.option(
-    "--http",
-    "http_address",
-    envvar="WAYPOST_HTTP",
-    metavar="HOST:PORT",
-    help="Download the snapshot from this HTTP address instead. [env: WAYPOST_HTTP, used only "
-    "if neither --server nor $WAYPOST is set]",
-)
-@click.option(
     "--stale",
     is_flag=True,
     help="Save the node's local data, even if the data may be out of date.",
 )
 @json_option
-def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
+def save(file: Path, server: str, stale: bool) -> int:
     """Save a snapshot of the registry to FILE.
 
     The snapshot is consistent and includes all previously acknowledged writes. The registry keeps
@@ -78,8 +59,7 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
             f"{file} is not a regular file. Save the snapshot to a regular file, then copy it."
         )
     consistency: Consistency = "default" if stale else "linearizable"
-    by_http = http_address if _is_by_http() else None
-    chunks = _by_http(by_http, consistency) if by_http else read_backup(server, consistency)
+    chunks = read_backup(server, consistency)
     part = file.with_name(f".{file.name}.part")
     try:
         part.unlink(missing_ok=True)
@@ -93,7 +73,7 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
         part.replace(file)
         sync_to_disk(file.absolute().parent)
     except WaypostError as error:
-        return report_failure(error, f"save a snapshot to {file}", by_http or server)
+        return report_failure(error, f"save a snapshot to {file}", server)
     except OSError as error:
         error.filename = str(file)
         raise
@@ -105,14 +85,6 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
     else:
         output.print_json({"file": str(file), "bytes": found.bytes, "contents": contents})
     return exits.OK
-
-
-def _is_by_http() -> bool:
-    """Return True if the snapshot should be downloaded over HTTP, not the native protocol."""
-    source = click.get_current_context().get_parameter_source
-    if source("http_address") is click.core.ParameterSource.COMMANDLINE:
-        return True
-    return not any(map(is_given, ("server", "data_dir", "secret_file")))
 
 
 async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
@@ -132,36 +104,6 @@ async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
         sync_file(file.fileno())
     if is_shown:
         click.echo("\r\x1b[K", nl=False, err=True)
-
-
-async def _by_http(address: str, consistency: "Consistency") -> AsyncIterator[bytes]:
-    """Download a snapshot from a node's HTTP API and yield it in chunks."""
-    import urllib.error
-    import urllib.request
-
-    url = f"http://{address.removeprefix('http://').rstrip('/')}/api/v1/snapshot"
-    # Connect directly, as every other command does. Blocking is harmless, as nothing else runs.
-    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    try:
-        with direct.open(f"{url}?consistency={consistency}", timeout=_HTTP_TIMEOUT_S) as response:
-            while chunk := response.read(_READ_BYTES):
-                yield chunk
-    except urllib.error.HTTPError as error:
-        with error:
-            raise Unavailable(_problem(error.read()) or str(error)) from None
-    except urllib.error.URLError as error:
-        raise Unavailable(
-            f"The HTTP request failed ({error.reason}). Check the address in --http, or connect "
-            "with --server instead."
-        ) from None
-
-
-def _problem(body: bytes) -> str:
-    """Return the ``detail`` field of an RFC 9457 problem document, or an empty string."""
-    try:
-        return str(msgspec.json.decode(body, type=dict[str, object]).get("detail", ""))
-    except msgspec.MsgspecError:
-        return ""
 
 
 @snapshot.command()

@@ -12,7 +12,7 @@ from waypost._client.admin import request_access
 from waypost._protocol.admin_wire import AccessRequest, Ended
 from waypost._protocol.claims import NAME
 from waypost._protocol.identities import Grants, grants_text
-from waypost._protocol.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
+from waypost._protocol.trust_rules import LIFETIME_MS, TrustRule
 
 
 @click.group(short_help="Let workloads log in with their platform's identity.")
@@ -57,14 +57,6 @@ def trust() -> None:
     help="The longest time that a token stays valid after its login.",
 )
 @click.option(
-    "--leeway",
-    type=duration,
-    default=f"{LEEWAY_MS // 1000}s",
-    show_default=True,
-    metavar="TIME",
-    help="The tolerated difference between the clocks of the issuer and the nodes.",
-)
-@click.option(
     "--jwks-url",
     default="",
     metavar="URL",
@@ -105,7 +97,6 @@ def add(
     lowercase_name: bool,
     grants: Grants,
     lifetime: float,
-    leeway: float,
     jwks_url: str,
     jwks_file: str,
     issuer_ca_file: str,
@@ -129,7 +120,6 @@ def add(
         tuple(sorted(required)),
         grants,
         lifetime_ms=round(lifetime * 1000),
-        leeway_ms=round(leeway * 1000),
         jwks_url=jwks_url,
         jwks_file=jwks_file,
         ca_file=issuer_ca_file,

@@ -69,9 +69,6 @@ _Address = tuple[str, int]
 )
 @click.option("--zone", default="", help="The zone that the client runs in.")
 @click.option(
-    "--id", "client_id", default="", help="The client's name in logs. [default: the host name]"
-)
-@click.option(
     "--tls",
     "folder",
     type=click.Path(file_okay=False, path_type=Path),
@@ -85,7 +82,6 @@ def xds_bootstrap(
     language: str | None,
     namespace: str,
     zone: str,
-    client_id: str,
     folder: Path | None,
 ) -> int:
     """Print the xDS bootstrap file for a gRPC client.
@@ -115,7 +111,7 @@ def xds_bootstrap(
         warnings += _certificate_warnings(addresses, files["ca_certificate_file"])
         if language is None:
             warnings.append(f"Only Go and Python can use this file. Java and Node need {_AGENT}.")
-    print(json.dumps(bootstrap_of(servers, zone, client_id, files, language, namespace), indent=2))
+    print(json.dumps(bootstrap_of(servers, zone, files, language, namespace), indent=2))
     for warning in filter(None, warnings):
         warn(warning)
     return 0
@@ -141,7 +137,6 @@ async def write_certificate(connection_string: str, folder: Path) -> dict[str, s
 def bootstrap_of(
     servers: str,
     zone: str = "",
-    client_id: str = "",
     tls: dict[str, str] | None = None,
     language: str | None = None,
     namespace: str = "",
@@ -157,7 +152,7 @@ def bootstrap_of(
             for uri in _targets(_addresses(servers), language, has_tls=tls is not None)
         ],
         "node": {
-            "id": client_id or socket.gethostname(),
+            "id": socket.gethostname(),
             **({"cluster": NAMESPACE_PREFIX + namespace} if namespace else {}),
             # grpc-js requires all three fields, even if they are empty.
             "locality": {"region": "", "zone": zone, "sub_zone": ""},

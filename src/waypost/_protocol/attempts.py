@@ -70,7 +70,7 @@ class ReportReceipt(msgspec.Struct, frozen=True):
     """The response to a report."""
 
     interval_ms: int
-    """The time until the next report, in milliseconds, or 0 if the node collects no traffic."""
+    """The time until the next report, in milliseconds."""
     unknown: dict[str, list[str]]
     """The addresses by service whose attempts count for no instance. Either no instance has the
     address, or two versions had it during the period."""

@@ -173,8 +173,6 @@ class TrafficSeries(msgspec.Struct, frozen=True, gc=False):
 class TrafficList(msgspec.Struct, frozen=True):
     """The current traffic of the services that have reports."""
 
-    is_collected: bool
-    """False if the node runs with ``--no-traffic``."""
     is_partial: bool
     """Whether the node has dropped services to stay within its memory limits."""
     services: dict[str, TrafficSummary]
@@ -207,8 +205,6 @@ class ConsumerTraffic(msgspec.Struct, frozen=True):
 class ServiceTraffic(msgspec.Struct, frozen=True):
     """The current traffic of a service, and its traffic during the last hour."""
 
-    is_collected: bool
-    """False if the node runs with ``--no-traffic``."""
     is_partial: bool
     """Whether the node or a source has dropped some data to stay within its limits."""
     current: TrafficSummary | None
@@ -332,8 +328,6 @@ class Overview(msgspec.Struct, frozen=True):
 
     The value is None if no matching service has reports.
     """
-    is_traffic_collected: bool = True
-    """False if the node runs with ``--no-traffic``."""
     without_reports: int = 0
     """The number of matching services about whose calls nothing is known."""
     namespaces: list[str] = []

@@ -346,12 +346,3 @@ def token_of(random: bytes) -> str:
 def sha256_of(token: str) -> bytes:
     """Return the hash under which the registry stores a token."""
     return sha256(token.encode()).digest()
-
-
-def sha256_of_name(name: str) -> bytes:
-    """Return the hash under which the registry stores a name from a client certificate.
-
-    The name is not secret, so its hash must never equal the hash of a token. The name is therefore
-    prefixed with the byte 0xFF, which cannot occur in a UTF-8 encoded token.
-    """
-    return sha256(b"\xff" + name.encode()).digest()

@@ -144,10 +144,7 @@ def build_features(
     identities = IdentityOperations(registry, peers, issuers)
 
     routing, load_rounds = RoutingOperations(registry), LoadRounds(peers, lambda: node.catalog)
-    is_collected = node.settings.collects_traffic
-    traffic = Traffic(
-        lambda: node.catalog, node.clock, node.wall_ms, peers, is_collected=is_collected
-    )
+    traffic = Traffic(lambda: node.catalog, node.clock, node.wall_ms, peers)
     overdue = OverdueInstances(node.clock, peers)
     addresses = InstanceAddresses(
         lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock())
@@ -220,7 +217,7 @@ class Server:
         self.addresses: dict[str, str] = {}
         """The ``host:port`` of each open port, by name.
 
-        The possible names are native, http, https, nacos, dns, dns_tls, xds and xds_tls.
+        The possible names are native, http, https, nacos, dns, xds and xds_tls.
         """
         self._clock = clock
         self._on_fatal = on_fatal or _log_fatal
@@ -317,8 +314,8 @@ class Server:
         keys = await open_keys(config.node)
         if config.tls_files is not None:
             self._certificate = ServerCertificate(UsersFiles(*config.tls_files))
-        client_certificates = ClientCertificates(keys, config.client_ca or "")
-        wants_tls = {config.https_port, config.xds_tls_port, config.dns_tls_port} != {None}
+        client_certificates = ClientCertificates(keys)
+        wants_tls = {config.https_port, config.xds_tls_port} != {None}
         if wants_tls and self._certificate is None and not keys.trusted:
             raise Invalid(
                 "A TLS port is configured, but this node has no certificate. Pass --secret-file "
@@ -338,7 +335,6 @@ class Server:
                 silent_hold_ms=config.silent_hold_ms,
                 shut_out=config.shut_out,
                 runs_scripts=config.check_scripts,
-                collects_traffic=config.traffic,
                 has_users_certificate=config.tls_files is not None,
             )
             self.node = await open_node(
@@ -444,7 +440,7 @@ class Server:
         self.node.keys.on_change.append(certificate.renew)
         for listener in list(self._listeners):
             await listener.start_tls(certificate)
-        if self.addresses.keys() & {"https", "dns_tls", "xds_tls"}:
+        if self.addresses.keys() & {"https", "xds_tls"}:
             self.registry.metrics.add(
                 lambda: [metric("waypost_certificate_left_seconds", round(certificate.left_s()))]
             )

@@ -51,14 +51,11 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The HTTPS port. If None, ``effective_https_port`` chooses the default."""
     xds_tls_port: int | None = None
     """The xDS TLS port. If None, ``effective_xds_tls_port`` chooses the default."""
-    dns_tls_port: int | None = None
     tls_files: tuple[str, str] | None = None
     """The paths of a TLS certificate and its private key.
 
     If None, a secured registry generates a certificate.
     """
-    client_ca: str | None = None
-    """The path of an additional CA certificate for verifying xDS client certificates."""
     public_names: Collection[str] = ()
     """Additional host names to accept in HTTP requests and to list in the certificate."""
     proxy_from: Collection[str] | None = None
@@ -71,8 +68,6 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     sites: Mapping[str, str] = {}
     """The connection string of each remote site, by site name."""
     dns: DnsSettings = msgspec.field(default_factory=DnsSettings)
-    mcp_a2a_domain: str = ""
-    """The domain under which the MCP and A2A API publishes its entries."""
     silent_hold_ms: int = HOLD_MS
     """How long a silent instance is kept if its service cannot do without it."""
     keys_bytes_max: int = KEYS_BYTES_MAX
@@ -84,8 +79,6 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Whether health checks may run scripts on this node."""
     shut_out: tuple[str, ...] = ()
     """The identities, addresses and commands whose writes the node refuses."""
-    traffic: bool = True
-    """Whether the node accepts traffic reports."""
     backup_dir: Path | None = None
     """The directory for scheduled backups, or None to save none."""
     backup_every_s: float = 3600.0

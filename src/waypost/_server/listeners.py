@@ -203,7 +203,7 @@ class NacosListener(Listener):
 
 
 class DnsListener(Listener):
-    """The listener for DNS over UDP, TCP and TLS."""
+    """The listener for DNS over UDP and TCP."""
 
     def __init__(self, context: ListenerContext, port: int) -> None:
         from waypost._server.api.dns.server import DnsServer
@@ -217,12 +217,6 @@ class DnsListener(Listener):
 
     async def start(self) -> None:
         self._context.publish("dns", await self.server.start())
-
-    async def start_tls(self, certificate: ServerCertificate) -> None:
-        context = self._context
-        if (port := context.config.dns_tls_port) is not None:
-            address = self.server.start_tls(port, certificate, context.port.handshakes)
-            context.publish("dns_tls", address)
 
     async def stop(self) -> None:
         await self.server.stop()
@@ -368,7 +362,7 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     if _is_enabled(config, "mcp-a2a"):
         from waypost._server.api.mcp_a2a.mount import directory_apis
 
-        apis |= directory_apis(registry.unfiltered, config.mcp_a2a_domain)
+        apis |= directory_apis(registry.unfiltered)
     if _is_enabled(config, "consul"):
         from waypost._server.api.consul.app import ConsulApi
 

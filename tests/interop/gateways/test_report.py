@@ -111,9 +111,19 @@ def test_reports_resume_after_an_expired_login(tmp_path: Path) -> None:
         return text in process.err
 
     with SecuredCluster(tmp_path) as cluster:
-        rule = "--issuer", issuer, "--audience", "waypost", "--jwks-file", str(tmp_path / "jwks")
-        times = "--leeway", "1s", "--lifetime", "10s"
-        cluster.run("trust", "add", "edge", *rule, *times, "--subject", "edge", "--resolve", "*")
+        (tmp_path / "trust.toml").write_text(
+            f"""
+            [trust.edge]
+            issuer = "{issuer}"
+            audience = "waypost"
+            jwks_file = "{tmp_path}/jwks"
+            claims.sub = "edge"
+            leeway = "1s"
+            lifetime = "10s"
+            resolve = ["*"]
+            """
+        )
+        cluster.run("apply", str(tmp_path / "trust.toml"))
         cluster.run("register", "orders", "--host", "127.1.0.1", "--port", "8000", "--ttl", "0")
         write_jwt(8)
         with start(cluster.cli, f"jwt:{tmp_path}/jwt@{cluster.shop.partition('@')[2]}") as process:

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.certificates import Certificates
 from tests.support.processes import Cli
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
@@ -17,13 +16,12 @@ class Secured:
     """A secured node. The identity ``shop`` may register itself and resolve only ``web``."""
 
     def __init__(self, directory: Path) -> None:
-        self.cli, self.users = Cli(directory), Certificates(directory / "users")
+        self.cli = Cli(directory)
         self._data = str(directory / "data")
-        ports = ("native", "http", "https", "dns", "dns_tls", "xds_tls")
+        ports = ("native", "http", "https", "dns", "xds_tls")
         self.thread = ServerThread(
             ServerConfig(
                 node=NodeConfig(data_dir=self._data, must_be_secured=True),
-                client_ca=self.users.path("ca.crt"),
                 **{f"{name}_port": 0 for name in ports},
             ),
             loop_factory=new_event_loop,

@@ -207,8 +207,6 @@ def test_audit_log_records_operator_creating_first_admin(
             ("ann", "orders"),
         ]
         assert [each["address"] for each in lines] == [f"uid {os.geteuid()}", "127.0.0.1"]
-        only = cli.run("audit", "--by", "ann", server=ann)
-        assert only.out.count("\n") == 1
 
 
 def test_resolve_with_revoked_token_ignores_the_cache(cli: Cli, admin: str) -> None:

@@ -170,7 +170,7 @@ def test_only_an_admin_takes_over_the_entry_of_a_team(site: Site) -> None:
     site.apply(ORDERS, "--take-over")
     site.apply(NOTHING, "--prune", by="shop")
     assert site.names() == ["ads", "orders"]
-    lines = map(json.loads, site.run("audit", "--by", "operator").out.splitlines())
+    lines = map(json.loads, site.run("audit").out.splitlines())
     assert ("take-entry", "services.orders") in [
         (did["what"], did.get("entry")) for line in lines for did in line["did"]
     ]

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from docgen.reference import SCHEMA
+from docgen.reference.apply import schema_text
 from tests.support.configurations import CONFIGURATIONS, record_writes
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.paths import ROOT
@@ -48,7 +49,7 @@ def exported(cli: Cli, server: str) -> Path:
 @pytest.mark.timeout(600)  # The long variant takes about two minutes.
 @pytest.mark.parametrize("examples", [15, pytest.param(1_000, marks=pytest.mark.prove)])
 def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
-    schema = cli.run("export", "--schema").out
+    schema = schema_text()
     assert schema == (ROOT / SCHEMA).read_text("utf-8"), "Run 'python -m docgen'."
     validator = jsonschema.Draft7Validator(json.loads(schema))
     with server_in_thread(secured_config(cli.directory / "data")) as thread:

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.ports import free_port
-from tests.support.processes import FREE_PORTS, Cli
+from tests.support.processes import Cli
 from waypost._cli import doctor
 from waypost._cli.doctor import Finding, Seen, judge_together, parse_members
 from waypost._protocol.addresses import Address
@@ -139,36 +138,10 @@ def test_file_system_is_that_of_the_longest_mount(tmp_path: Path) -> None:
     assert doctor.file_system_of(tmp_path, tmp_path / "none") == ""
 
 
-def test_port_in_use_is_reported_with_its_process() -> None:
-    with socket.socket() as holder:
-        holder.bind(("127.0.0.1", free_port()))
-        holder.listen()
-        port = holder.getsockname()[1]
-        in_use = doctor.check_port("native port", port, port)
-    free = doctor.check_port("native port", port, port)
-
-    assert (in_use.state, free.state) == ("bad", "good")
-    assert "process" in in_use.what
-    assert in_use.remedy
-
-
-def test_port_of_an_unknown_owner_is_bad_only_without_a_node(
-    cli: Cli, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(doctor, "find_holder", lambda _: None)
-    with cli.serve() as node, socket.create_server(("127.0.0.1", 0)) as other:
-        native, port = int(node.address.rpartition(":")[2]), other.getsockname()[1]
-
-        assert doctor.check_port("native port", native, native).state == "note"
-        assert doctor.check_port("HTTP port", port, native).state == "note"
-        assert doctor.check_port("HTTP port", port, 1).state == "bad"
-
-
 def test_exit_code_matches_findings_for_a_running_node(cli: Cli, tmp_path: Path) -> None:
     with cli.serve("--data-dir", str(tmp_path / "data")) as node:
         result = cli.run(
             *("doctor", "--data-dir", str(tmp_path / "data"), "--cluster", node.address),
-            *FREE_PORTS,
         )
 
     findings = {each["check"]: each for each in result.json["findings"]}
@@ -182,7 +155,7 @@ def test_exit_code_matches_findings_for_a_running_node(cli: Cli, tmp_path: Path)
 
 
 def test_unreachable_member_is_rated_bad(cli: Cli) -> None:
-    result = cli.run("doctor", "--cluster", "a=127.0.0.1:1", *FREE_PORTS)
+    result = cli.run("doctor", "--cluster", "a=127.0.0.1:1")
 
     assert result.code == 5
     (finding,) = [each for each in result.json["findings"] if each["check"] == "member a"]
@@ -201,7 +174,7 @@ async def test_silent_listener_is_not_taken_for_a_member() -> None:
 
 
 def test_terminal_output_is_a_table_with_remedies(cli: Cli) -> None:
-    shown = cli.show("doctor", "--cluster", "a=127.0.0.1:1", *FREE_PORTS)
+    shown = cli.show("doctor", "--cluster", "a=127.0.0.1:1")
 
     assert shown.code == 5
     assert "member a: Start the node" in " ".join(shown.out.split())

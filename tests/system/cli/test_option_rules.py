@@ -14,59 +14,56 @@ from waypost._cli.option_rules import RULES, names_of
 # Before you add an option here, follow it through every branch of its command, also when the
 # object that it changes already exists. Give it a rule if some other option can make it useless.
 REVIEWED = """
-serve: --config --name --memory --host --native-port --http-port --insecure --cluster --join
+serve: --config --name --host --native-port --http-port --insecure --cluster --join
     --learner --engine --advertise --backup-dir --backup-every --dns-port --dns-ttl --dns-forward
-    --datacenter --site --domain --mcp-a2a-domain --keys-max --without --public-name --https-port
+    --datacenter --site --domain --keys-max --without --public-name --https-port
     --silent-hold --shut-out
-    --xds-tls-port --tls-cert --tls-key --dns-tls-port --client-ca --proxy-from
-    --allow-query-token --limit --xds-port --check-allow --check-scripts --traffic --etcd
+    --xds-tls-port --tls-cert --tls-key --proxy-from
+    --allow-query-token --limit --xds-port --check-allow --check-scripts --etcd
     --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user --etcd-password-file
     --accept-data-loss --verbose --quiet
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
     --tokens-from --xds-port --check-allow --public-name --verbose --namespace
-register: --port --host --id --weight --tag --meta --zone --version --ttl --drain
-    --check --check-interval --check-timeout --mcp --a2a --load-from --lane
-run: --port --host --id --weight --tag --meta --zone --version --ttl --drain --linger
-    --stop-signal --check --check-interval --check-timeout --mcp --a2a --load-from --lane
-resolve: --one --policy --health --tag --zone --meta --consistency --max-stale --at --lane
+register: --port --host --id --weight --tag --meta --version --ttl
+    --check --check-interval --lane
+run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
+    --stop-signal --check --check-interval --mcp --a2a --load-from --lane
+resolve: --one --health --lane
     --version
 list services: --site
-watch: --exec
-history: --id --since --limit
+history: --since --limit
 drain: --deadline --host --reason --undo --overrides
 deregister: --machine
 split: --remove
-rollout start: --to --steps --hold --require-evidence --max-error-increase --max-slowdown --warm-up
-    --stall-timeout --deadline --on-failure --witness --check-url --notify-url --no-wait
+rollout start: --to --steps --hold --max-slowdown --deadline --no-wait
 rollout status: --wait
 ready: --version --instance --timeout
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
-export: --schema
 ui: --port
 allow: --anyway --lanes --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
-    --expires --certificate-name --replace --token-file --output --token-only
+    --expires --replace --token-file --output --token-only
 rotate: --anyway --old --token-file --output --token-only
 revoke: --yes
 trust add: --issuer --audience --claim --subject --lowercase-name --register --resolve --operate
-    --keys --keys-read --agent --nomad --lifetime --leeway --jwks-url --jwks-file --issuer-ca-file
+    --keys --keys-read --agent --nomad --lifetime --jwks-url --jwks-file --issuer-ca-file
     --issuer-token-file --anyway --replace --lanes --namespace
 secure: --enforce --back --anyway
-audit: --since --by --seen --compare
+audit: --since --seen --compare
 cluster init: --etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user
     --etcd-password-file
 cluster invite: --output
-cluster recover: --engine --accept-data-loss
+cluster recover: --accept-data-loss
 cluster rotate: --to --without --with --finish --anyway
 cluster secret: --output
 cluster switch: --engine --etcd --etcd-prefix --anyway
 snapshot restore: --name --revoke-all
-snapshot save: --http --stale
+snapshot save: --stale
 sync: --from --to --both-ways --service --hold --dry-run --from-token-file --to-token-file --from-ca
     --to-ca --ready-file --verbose
-doctor: --bundle --cluster --port --http-port --dns-port
-xds-bootstrap: --language --zone --id --tls --namespace
+doctor: --bundle --cluster
+xds-bootstrap: --language --zone --tls --namespace
 """
 COMMON = {"--namespace", "--server", "--data-dir", "--secret-file", "--json"}
 
@@ -106,18 +103,14 @@ def test_rules_name_only_existing_options() -> None:
     [
         ("drain web w1 --undo --reason disk", "--reason"),
         ("allow anyone --expires 1h", "--expires"),
-        ("allow a --certificate-name a.example --token-only", "--token-only"),
-        ("audit --compare --by ann", "--by"),
+        ("audit --compare --seen", "--seen"),
         ("cluster switch --engine raft --etcd-prefix /a", "--etcd-prefix"),
         ("register a --port 1 --check-interval 1s", "--check-interval"),
         ("run --linger 0 -- no-such-program", "--linger"),
-        ("register a --port 1 --ttl 0 --drain 1s", "--drain"),
-        ("resolve a --at 1m --consistency linearizable", "--consistency"),
-        ("resolve a --meta k=1 --meta k=2", "--meta"),
+        ("register a --port 1 --meta k=1 --meta k=2", "--meta"),
         ("secure --back --anyway", "--anyway"),
         ("serve --without dns,nacos --dns-forward 127.0.0.1", "--dns-forward"),
         ("list services --data-dir . --server 127.0.0.1:1", "--server"),
-        ("snapshot save file --http 127.0.0.1:1 --data-dir .", "--data-dir"),
         ("sync diff --from consul://127.0.0.1:1 --hold 1s", "--hold"),
         ("sync diff --from consul://127.0.0.1:1?dc=a&dc=b", "dc"),
     ],
@@ -135,6 +128,6 @@ def test_variable_for_all_commands_conflicts_with_nothing(cli: Cli) -> None:
 
 
 def test_replaced_value_is_reported(cli: Cli) -> None:
-    result = cli.run("xds-bootstrap", "--zone", "a", "--zone=b", "--id", "c")
+    result = cli.run("xds-bootstrap", "--zone", "a", "--zone=b")
 
     assert result.err == "waypost: --zone is given 2 times, so only its last value is used.\n"

@@ -3,8 +3,6 @@
 import asyncio
 import json
 
-import pytest
-
 import waypost
 from tests.support.nodes import running_server
 from tests.support.processes import Cli, NodeProcess
@@ -122,7 +120,7 @@ def test_no_matching_instance_exits_with_2(
 ) -> None:
     register(registry, "zoned", "z1", zone="a")
 
-    result = cli.run("resolve", "zoned", "--zone", "b", server=server)
+    result = cli.run("resolve", "zoned", "--health", "critical", server=server)
 
     assert result.code == 2
     assert "matches the filters (" in result.err
@@ -140,51 +138,15 @@ def test_health_option_lists_critical_instances(
         assert result.json["instances"][0]["health"] == "critical"
 
 
-@pytest.mark.parametrize("condition", [("--tag", "blue"), ("--meta", "stage=two"), ("--zone", "b")])
-def test_filters_select_instances(
-    cli: Cli, server: str, registry: BlockingRegistry, condition: tuple[str, str]
-) -> None:
-    service = f"filtered-{condition[0].lstrip('-')}"
-    register(registry, service, "plain")
-    registry.register(
-        service,
-        id="wanted",
-        host="127.1.0.9",
-        port=9,
-        ttl=0,
-        tags=["blue"],
-        meta={"stage": "two"},
-        zone="b",
-    )
-
-    result = cli.run("resolve", service, *condition, server=server)
-
-    assert [instance["id"] for instance in result.json["instances"]] == ["wanted"]
-
-
-@pytest.mark.parametrize("policy", [None, "random", "round_robin", "weighted"])
-def test_one_prints_a_single_instance(
-    cli: Cli, server: str, registry: BlockingRegistry, policy: str | None
-) -> None:
-    service = f"one-{policy or 'default'}".replace("_", "-")
+def test_one_prints_a_single_instance(cli: Cli, server: str, registry: BlockingRegistry) -> None:
+    service = "one"
     register(registry, service, "a", "b", "c")
 
-    result = cli.run(
-        "resolve", service, "--one", *(["--policy", policy] if policy else []), server=server
-    )
+    result = cli.run("resolve", service, "--one", server=server)
 
     assert result.code == 0
     assert result.json["instance"]["id"] in ("a", "b", "c")
     assert "instances" not in result.json
-
-
-def test_one_uses_the_given_policy(cli: Cli, server: str, registry: BlockingRegistry) -> None:
-    register(registry, "heavy", "light", weight=0)
-    registry.register("heavy", id="only", host="127.1.0.2", port=2, ttl=0, weight=5)
-
-    result = cli.run("resolve", "heavy", "--one", "--policy", "weighted", server=server)
-
-    assert result.json["instance"]["id"] == "only"
 
 
 def test_one_follows_the_split(cli: Cli, server: str, registry: BlockingRegistry) -> None:
@@ -193,7 +155,7 @@ def test_one_follows_the_split(cli: Cli, server: str, registry: BlockingRegistry
         registry.register("halved", id=version, version=version, weight=weight, **where)
     registry.split("halved", {"1": 100})
 
-    result = cli.run("resolve", "halved", "--one", "--policy", "weighted", server=server)
+    result = cli.run("resolve", "halved", "--one", server=server)
 
     assert result.json["instance"]["id"] == "1"
 
@@ -207,28 +169,9 @@ def test_one_follows_the_cached_split_without_a_registry(cli: Cli) -> None:
         cli.run("split", "halved", "1=100", server=server)
         cli.run("resolve", "halved", "--one", server=server)
 
-    result = cli.run("resolve", "halved", "--one", "--policy", "weighted", server=server)
+    result = cli.run("resolve", "halved", "--one", server=server)
 
     assert (result.json["source"], result.json["instance"]["id"]) == ("disk", "1")
-
-
-def test_unknown_policy_is_a_usage_error(cli: Cli, server: str, registry: BlockingRegistry) -> None:
-    register(registry, "policed", "p1")
-
-    refused = cli.run("resolve", "policed", "--one", "--policy", "best", server=server)
-
-    assert refused.code == 64
-    assert "round_robin" in refused.err
-
-
-def test_consistency_and_max_stale_are_accepted(
-    cli: Cli, server: str, registry: BlockingRegistry
-) -> None:
-    register(registry, "fresh", "f1")
-
-    fresh = ("--consistency", "linearizable", "--max-stale", "2s")
-
-    assert cli.run("resolve", "fresh", *fresh, server=server).code == 0
 
 
 def test_cached_result_is_shown_with_a_warning(cli: Cli) -> None:
@@ -257,19 +200,6 @@ def test_restored_registry_is_not_called_unreachable(cli: Cli) -> None:
 
     with NodeProcess(data, address=server):
         assert "no confirmed result" in cli.run("resolve", "cached", server=server).err
-
-
-def test_cached_result_is_refused_if_freshness_is_required(cli: Cli) -> None:
-    with cli.serve() as node:
-        server = node.address
-        cli.run("register", "cached", "--port", "8000", "--ttl", "0", server=server)
-        cli.run("resolve", "cached", server=server)
-
-    for bound in (("--max-stale", "10s"), ("--consistency", "linearizable")):
-        refused = cli.run("resolve", "cached", *bound, server=server)
-
-        assert refused.code == 3
-        assert refused.out == ""
 
 
 def test_unreachable_registry_without_cache_exits_with_3(cli: Cli) -> None:

@@ -30,6 +30,13 @@ def start(cli: Cli, server: str, name: str, *more: str) -> Result:
     return cli.run("rollout", name, "--to", "3", "--no-wait", *PATIENT, *more, server=server)
 
 
+def declare(cli: Cli, server: str, name: str, *settings: str) -> None:
+    file = cli.directory / f"{name}.toml"
+    file.write_text("\n".join([f'[services."{name}".rollout]', *settings]))
+    result = cli.run("apply", str(file), server=server)
+    assert result.code == 0, result
+
+
 def test_rollout_replaces_the_split(cli: Cli, server: str, name: str) -> None:
     cli.run("split", name, "1=40", "2=60", server=server)
 
@@ -109,26 +116,12 @@ def test_invalid_steps_are_rejected(cli: Cli, server: str, name: str, steps: str
 
 
 def test_options_become_the_plan(cli: Cli, server: str, name: str) -> None:
-    options = (
-        "--stall-timeout 3s --max-error-increase 2% --max-slowdown 1.5x --warm-up 1m "
-        "--deadline 2h --on-failure pause --witness ann --witness @ci --require-evidence"
-    )
-    expected = {
-        "hold_ms": 3_600_000,
-        "require_evidence": True,
-        "max_error_increase": 2,
-        "max_slowdown": 1.5,
-        "warm_up_ms": 60_000,
-        "stall_timeout_ms": 3_000,
-        "deadline_ms": 7_200_000,
-        "on_failure": "pause",
-        "witnesses": ["ann", "@ci"],
-    }
+    options = "--max-slowdown 1.5x --deadline 2h"
+    expected = {"hold_ms": 3_600_000, "max_slowdown": 1.5, "deadline_ms": 7_200_000}
 
     started = start(cli, server, name, *options.split())
 
     assert {key: started.json[key] for key in expected} == expected
-    assert "No calls from the witness 'ann' or '@ci'" in started.err
 
 
 def test_defaults_are_those_of_the_plan(cli: Cli, server: str, name: str) -> None:
@@ -141,14 +134,9 @@ def test_defaults_are_those_of_the_plan(cli: Cli, server: str, name: str) -> Non
     ("option", "value"),
     [
         ("--hold", "31d"),
-        ("--max-error-increase", "0%"),
-        ("--max-error-increase", "nan"),
         ("--max-slowdown", "0.5x"),
         ("--max-slowdown", "50%"),
-        ("--warm-up", "31d"),
-        ("--stall-timeout", "0"),
         ("--deadline", "31d"),
-        ("--witness", ""),
         ("--to", ""),
     ],
 )
@@ -160,10 +148,10 @@ def test_invalid_value_names_its_option(
     assert (result.code, f"Invalid value for '{option}'" in result.err) == (64, True), result
 
 
-def test_webhook_from_the_environment_stays_secret(cli: Cli, server: str, name: str) -> None:
-    env = {"WAYPOST_NOTIFY_URL": "http://127.1.0.1:9/hooks/secret?key=secret"}
+def test_webhook_stays_secret(cli: Cli, server: str, name: str) -> None:
+    declare(cli, server, name, 'notify_url = "http://127.1.0.1:9/hooks/secret?key=secret"')
 
-    started = cli.spawn("rollout", name, "--to", "3", "--no-wait", server=server, env=env)
+    started = start(cli, server, name)
 
     assert started.json["notify_url"] == "http://127.1.0.1:9/..."
     assert "secret" not in started.err + cli.run("list", "rollouts", server=server).out
@@ -192,8 +180,8 @@ def test_list_begins_with_the_active_rollouts(
 
 
 def test_follower_warns_once_and_waits_through_a_pause(cli: Cli, server: str, name: str) -> None:
-    options = "--witness", "ann", *PATIENT
-    with cli.start("rollout", name, "--to", "3", *options, server=server) as follower:
+    declare(cli, server, name, 'witnesses = ["ann"]')
+    with cli.start("rollout", name, "--to", "3", *PATIENT, server=server) as follower:
         follower.wait_for_stderr("No calls from the witness")
         cli.run("rollout", "pause", name, server=server)
         follower.wait_for_stderr("An operator paused")
@@ -205,9 +193,9 @@ def test_follower_warns_once_and_waits_through_a_pause(cli: Cli, server: str, na
 
 
 def test_follower_exits_when_a_fault_pauses(cli: Cli, server: str, name: str) -> None:
-    options = "--on-failure", "pause", "--require-evidence", *IMMEDIATE
+    declare(cli, server, name, 'on_failure = "pause"', "require_evidence = true")
 
-    result = cli.run("rollout", name, "--to", "3", *options, server=server)
+    result = cli.run("rollout", name, "--to", "3", *IMMEDIATE, server=server)
 
     assert (result.code, f"'waypost rollout resume {name}'" in result.err) == (6, True)
 

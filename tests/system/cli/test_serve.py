@@ -374,7 +374,6 @@ def test_foreign_listen_address_is_refused(cli: Cli) -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--memory", "--data-dir", "x"), "mutually exclusive"),
         (("--accept-data-loss",), "--data-dir"),
         (("--name", "Not A Name"), "not a valid node name"),
         (("--port", "65536"), "65535"),

@@ -20,34 +20,16 @@ def fill(node: NodeProcess, count: int = 3) -> None:
 
 
 def save(cli: Cli, node: NodeProcess, file: Path) -> None:
-    result = cli.run("snapshot", "save", str(file), "--http", node.http)
+    result = cli.run("snapshot", "save", str(file), server=node.address)
     assert result.code == 0, result
 
 
-def test_http_download_ignores_proxy_variables(cli: Cli, tmp_path: Path) -> None:
-    cli.env["http_proxy"] = "http://127.0.0.1:1"
-    with cli.serve() as node:
-        result = cli.spawn("snapshot", "save", str(tmp_path / "x"), "--http", node.http)
-
-    assert result.code == 0, result
-
-
-def test_save_prefers_the_native_address_and_is_private(cli: Cli, tmp_path: Path) -> None:
+def test_saved_file_is_private(cli: Cli, tmp_path: Path) -> None:
     file = tmp_path / "saved.snap"
-    with cli.serve() as intended, cli.serve() as other:
-        fill(intended)
-        fill(other, 1)
-        cli.env["WAYPOST_HTTP"] = other.http
+    with cli.serve() as node:
+        save(cli, node, file)
 
-        assert cli.run("snapshot", "save", str(file), server=intended.address).code == 0
-        assert cli.run("snapshot", "inspect", str(file)).json["contents"]["instances"] == 3
-        assert file.stat().st_mode & 0o777 == 0o600
-
-        named = cli.run("snapshot", "save", str(file), "--server", intended.address)
-        assert named.json["contents"]["instances"] == 3
-
-        by_http = cli.run("snapshot", "save", str(file))  # Only $WAYPOST_HTTP names a registry.
-        assert by_http.json["contents"]["instances"] == 1
+    assert file.stat().st_mode & 0o777 == 0o600
 
 
 def test_large_snapshot_is_saved_completely(cli: Cli, tmp_path: Path) -> None:
@@ -206,7 +188,7 @@ def test_inspect_refuses_an_unrelated_directory(cli: Cli, tmp_path: Path) -> Non
 
 
 def test_failed_save_leaves_no_file(cli: Cli, tmp_path: Path) -> None:
-    result = cli.run("snapshot", "save", str(tmp_path / "x.snap"), "--http", "127.0.0.1:1")
+    result = cli.run("snapshot", "save", str(tmp_path / "x.snap"), server="127.0.0.1:1")
 
     assert result.code == 3
     assert "127.0.0.1:1" in result.err

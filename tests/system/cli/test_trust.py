@@ -15,7 +15,7 @@ def test_commands_report_the_instances_that_they_end(cli: Cli) -> None:
     add = (
         *("trust", "add", "prod", *node, "--issuer", RULE.issuer, "--audience", "waypost"),
         *("--claim", "/app/name={name}", "--lowercase-name", "--register", "{name}"),
-        *("--jwks-file", str(keys), "--leeway", "0s"),
+        *("--jwks-file", str(keys)),
     )
     with server_in_thread(secured_config(data)) as thread:
         assert cli.run(*add).code == 0
@@ -31,7 +31,7 @@ def test_commands_report_the_instances_that_they_end(cli: Cli) -> None:
         assert "--replace" in cli.run(*narrower).err
         assert cli.run(*narrower, "--replace", "--anyway").json["ended"]["instances"] == 1
         assert "sub=shop:Orders" in cli.show("list", "trust-rules", *node).out
-        assert cli.run("list", "trust-rules", *node).json["rules"][0]["leeway_ms"] == 0
+        assert cli.run("list", "trust-rules", *node).json["rules"][0]["leeway_ms"] == 60_000
         removed = cli.show("trust", "remove", "prod", *node)
 
     assert "1 identity, 1 token, 1 instance and 0 lock sessions" in removed.out

@@ -1,6 +1,5 @@
 """Tests for ``waypost watch``."""
 
-import json
 import os
 import signal
 from pathlib import Path
@@ -8,7 +7,6 @@ from pathlib import Path
 import waypost
 from tests.support.processes import Cli
 from tests.support.terminal import start_on_terminal
-from tests.support.waiting import poll_until
 from waypost._client.blocking import BlockingRegistry
 
 
@@ -126,87 +124,14 @@ def test_terminal_shows_a_table_and_a_line_per_change(
     ]
 
 
-# --exec
-
-
-def states(file: Path) -> list[list[str]]:
-    """Return the instance ids that each run of the command has received."""
-    lines = file.read_text().splitlines() if file.exists() else []
-    return [[i["id"] for i in json.loads(line)["instances"]] for line in lines]
-
-
-def test_exec_runs_at_the_start_and_after_each_change(
-    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
+def test_version_without_a_share_becomes_spare(
+    cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
-    out, name = tmp_path / "out", tmp_path / "name"
-    command = f'echo "$WAYPOST_SERVICE" > {name}; cat >> {out}'
-    with cli.start("watch", "hooked", "--exec", command, server=server) as watch:
-        poll_until(lambda: states(out) == [[]], "the first run is complete")
-        register(registry, "hooked", "h1")
-        poll_until(lambda: states(out) == [[], ["h1"]], "the second run is complete")
-        result = watch.stop()
+    for version in "12":
+        registry.register("rolled", host="127.1.0.1", port=int(version), version=version, ttl=0)
+    with cli.start("watch", "rolled", server=server) as watch:
+        assert [each["role"] for each in watch.read_json()["instances"]] == ["serving"] * 2
+        registry.split("rolled", {"1": 100})
+        changed = watch.read_json()["instance"]
 
-    assert name.read_text().strip() == "hooked"
-    assert result.out == ""
-    (last,) = out.read_text().splitlines()[1:]
-    assert set(json.loads(last)) == {"service", "revision", "source", "instances"}
-
-
-def test_exec_shows_a_version_without_a_share_as_spare(
-    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
-) -> None:
-    out = tmp_path / "out"
-
-    def roles() -> list[str]:
-        lines = out.read_text().splitlines() if out.exists() else []
-        return [each["role"] for line in lines[-1:] for each in json.loads(line)["instances"]]
-
-    with (
-        registry.register("rolled", host="127.0.0.1", port=1, id="a", version="1"),
-        registry.register("rolled", host="127.0.0.1", port=2, id="b", version="2"),
-        cli.start("watch", "rolled", "--exec", f"cat >> {out}", server=server),
-    ):
-        poll_until(lambda: roles() == ["serving", "serving"], "the first run is complete")
-        cli.run("split", "rolled", "1=100", server=server)
-        poll_until(lambda: roles() == ["serving", "spare"], "the split causes a run")
-
-
-def test_exec_merges_changes_that_arrive_during_a_run(
-    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
-) -> None:
-    out, gate = tmp_path / "out", tmp_path / "gate"
-    command = f"cat >> {out}; until [ -e {gate} ]; do sleep 0.05; done"
-    with cli.start("watch", "batched", "--exec", command, "--json", server=server) as watch:
-        poll_until(lambda: states(out) == [[]], "the first run has started")
-        for number in range(10):
-            register(registry, "batched", f"b{number}")
-        watch.wait_for_stdout('"b9"')
-        gate.touch()
-        all_ids = [f"b{number}" for number in range(10)]
-        poll_until(lambda: all_ids in states(out), "a run has received all instances")
-
-    assert states(out) == [[], all_ids]
-
-
-def test_failed_exec_is_reported_and_runs_again(
-    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
-) -> None:
-    out = tmp_path / "out"
-    command = f"cat >> {out}; exit 9"
-    with cli.start("watch", "failing", "--exec", command, server=server) as watch:
-        watch.wait_for_stderr("exited with code 9")
-        register(registry, "failing", "f1")
-        poll_until(lambda: states(out) == [[], ["f1"]], "the second run is complete")
-
-
-def test_exec_command_may_ignore_its_input(
-    cli: Cli, server: str, registry: BlockingRegistry, tmp_path: Path
-) -> None:
-    out = tmp_path / "out"
-    command = f"echo ran >> {out}"
-    with cli.start("watch", "unread-input", "--exec", command, "--json", server=server) as watch:
-        assert watch.read_json()["event"] == "snapshot"
-        poll_until(out.exists, "the first run is complete")
-        register(registry, "unread-input", "d1")
-        assert watch.read_json()["event"] == "up"
-        poll_until(lambda: len(out.read_text().splitlines()) == 2, "the second run is complete")
+    assert (changed["version"], changed["role"]) == ("2", "spare")

@@ -1,6 +1,7 @@
 """Tests for ``waypost xds-bootstrap``."""
 
 import json
+import socket
 from typing import Any
 
 import pytest
@@ -21,10 +22,10 @@ def uris(config: Any) -> list[str]:
 
 
 def test_bootstrap_has_all_fields_that_clients_require(cli: Cli) -> None:
-    config = bootstrap(cli, "--zone", "north", "--id", "c1")
+    config = bootstrap(cli, "--zone", "north")
 
     assert config["node"] == {
-        "id": "c1",
+        "id": socket.gethostname(),
         "locality": {"region": "", "zone": "north", "sub_zone": ""},
     }
     assert uris(config) == ["127.0.0.1:8502"]

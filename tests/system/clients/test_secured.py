@@ -22,15 +22,12 @@ from waypost._server.api.xds.server import SERVICE
 pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
 
 
-def test_curl_and_kdig_trust_the_registry_certificate(registry: Secured) -> None:
+def test_curl_trusts_the_registry_certificate(registry: Secured) -> None:
     curl = ["curl", "-sS", "--cacert", registry.ca, f"https://{registry.https}/v1/catalog/services"]
-    port = registry.node.addresses["dns_tls"].rpartition(":")[2]
-    kdig = ["kdig", "@127.0.0.1", "-p", port, f"+tls-ca={registry.ca}", "+tls-hostname=localhost"]
 
     seen = json.loads(subprocess.check_output([*curl, "--oauth2-bearer", registry.token]))
     assert set(seen) - {"consul"} == {"web"}
     assert b"web" not in subprocess.check_output(curl)
-    assert b" 8001 " in subprocess.check_output([*kdig, "+short", "web.service.waypost", "SRV"])
 
 
 def test_py_consul_registers_only_its_own_service(
@@ -147,16 +144,9 @@ def test_grpc_follows_a_split_to_one_percentage_point(
     assert counts["old"] == pytest.approx(19_000, abs=200)
 
 
-def test_xds_accepts_a_token_or_a_custom_certificate(
-    registry: Secured,
-) -> None:
-    own = [Path(registry.users.path(name)) for name in ("client.key", "client.crt")]
-    assert stream(registry) == stream(registry, *own) == "UNAUTHENTICATED"
-
-    registry.operate("allow", "mesh", "--certificate-name", "localhost")
-
-    assert stream(registry, token=registry.token) == stream(registry, *own) == "OK"
-    assert stream(registry, token="localhost") == "UNAUTHENTICATED"
+def test_xds_accepts_a_token(registry: Secured) -> None:
+    assert stream(registry) == "UNAUTHENTICATED"
+    assert stream(registry, token=registry.token) == "OK"
 
 
 def stream(registry: Secured, *key_and_certificate: Path, token: str = "") -> str:

@@ -3,10 +3,10 @@
 import asyncio
 import json
 import time
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import waypost
@@ -14,6 +14,9 @@ from tests.support.clusters import Cluster
 from tests.support.process_cluster import linearizable
 from tests.support.processes import Cli
 from tests.support.waiting import wait_until
+from waypost._client.registry import core_of
+from waypost._protocol.diagnostics import PastService
+from waypost._protocol.wire import Inspect
 
 pytestmark = pytest.mark.virtual_time
 
@@ -33,7 +36,7 @@ async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> 
         async with waypost.connect(a, cache_dir=None) as registry:
             async with registry.register("orders", id="o-1", port=1) as registration:
                 await registration.set_health("warning", "no database")
-                during_warning = datetime.fromtimestamp(time.time(), UTC).isoformat()
+                during_warning = round(time.time() * 1000)
                 await asyncio.sleep(CLOCK_TICK_S)
             meta = dict.fromkeys(map(str, range(60)), "x" * 500)
             for port in range(1, 41):
@@ -56,10 +59,11 @@ async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> 
             await run(address, "history", "orders", "--since", "2h")
             for address in cluster.addresses.values()
         ]
-        (past,) = await run(joined, "resolve", "orders", "--at", during_warning)
+        async with waypost.connect(joined, cache_dir=None) as registry:
+            past = await core_of(registry).inspect(Inspect("at", "orders", time_ms=during_warning))
 
     assert others == [first] * 3
     assert [(each["kind"], each["protocol"]) for each in first] == [
         (kind, "native") for kind in ("up", "changed", "down")
     ]
-    assert past["instances"][0]["why"] == "no database"
+    assert msgspec.json.decode(past, type=PastService).records[0].why == "no database"

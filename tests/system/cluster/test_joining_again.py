@@ -103,7 +103,7 @@ async def test_node_joins_after_an_engine_switch_and_a_recovery(
         await cluster.register("a", "before")
         await cluster.up["a"].registry.cluster(ClusterRequest("switch", engine="paxos"))
         await cluster.stop()
-        force(plan([cluster.directory / "a"], engine="raft"))
+        force(plan([cluster.directory / "a"]))
         await cluster.launch("a")
         await cluster.launch("d", seeds=(cluster.addresses["a"],))
         await cluster.wait_for_voters("ad")

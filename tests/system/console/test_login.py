@@ -126,7 +126,9 @@ def test_login_and_logout_apply_to_every_node(cluster: Secured, page: Page) -> N
     assert page.context.cookies() == []
     cluster.run("audit", "--compare")  # Every node applies the log before it responds.
     assert [*map(status_at, (a, b, c))] == [401] * 3
-    assert '"log-out"' in cluster.run("audit", "--by", "ann")
+    assert any(
+        '"log-out"' in line and '"ann"' in line for line in cluster.run("audit").splitlines()
+    )
 
 
 def test_session_follows_grants_and_ends_on_revocation(cluster: Secured, page: Page) -> None:

@@ -49,7 +49,7 @@ def test_node_with_a_secret_starts_only_after_cluster_init(
     ("command", "why"),
     [
         ("serve --etcd http://127.0.0.1:1", "Add --name"),
-        ("serve --name a --etcd http://127.0.0.1:1 --memory", "Remove --data-dir"),
+        ("serve --name a --etcd http://127.0.0.1:1 --data-dir x", "Remove --data-dir"),
         ("serve --name a --etcd 127.0.0.1:1", "Use http://host:port"),
         ("serve --name a --etcd-user x", "require --etcd URL"),
         ("serve --name a --etcd http://h:1 --etcd-user x", "--etcd-password-file"),

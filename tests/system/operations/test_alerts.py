@@ -67,8 +67,7 @@ def require_red(lab: Lab, node: NodeProcess, kind: str, severity: str) -> None:
     assert (kind, severity) in {(each["kind"], each["severity"]) for each in status["problems"]}
     assert code == (0 if severity == "warning" else 5)
 
-    no_ports = ("--port", "0", "--http-port", "0", "--dns-port", "0")
-    code, doctor = lab.run(node, "doctor", "--json", *no_ports)
+    code, doctor = lab.run(node, "doctor", "--json")
     ratings = {each["state"] for each in doctor["findings"] if f"Waypost{kind} " in each["remedy"]}
     assert ratings == {RATINGS[severity]}
     assert code == 5 or severity == "warning"

@@ -287,17 +287,15 @@ for sys.argv[1:] in {commands!a}:
     assert "<title>" in get(console).text
 
 
-def test_doctor_checks_the_disk_and_names_port_holders(machine: Machine) -> None:
+def test_doctor_checks_the_disk_and_names_its_user(machine: Machine) -> None:
     ready = machine.serve("--data-dir", "data").wait_for_event("ready")
-    port = ready["native"].rpartition(":")[2]
 
-    doctor = machine.waypost("doctor", "--data-dir", "data", *FREE_PORTS, "--port", port)
+    doctor = machine.waypost("doctor", "--data-dir", "data")
 
     doctor.wait()  # The exit code depends on the machine.
     findings = {each["check"]: each["what"] for each in json.loads(doctor.out)["findings"]}
     assert findings["fsync"].startswith("p50")
     assert f"in use by process {ready['pid']}" in findings["data"]
-    assert f"Port {port} is in use by a Waypost node" in findings["native port"]
 
 
 def test_errors_name_the_cause(machine: Machine) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.processes import FREE_PORTS, Cli, Result
+from tests.support.processes import Cli, Result
 from waypost._cli import exits
 from waypost._cli.main import COMMANDS, SERVER_COMMANDS
 
@@ -150,7 +150,7 @@ for sys.argv[1:] in {commands}:
 
 def test_register_deregisters_on_sigint_and_watch_reports_it(base: BaseInstall) -> None:
     name = f"bills-{base.platform}"
-    register = ("register", name, "--port", "9", "--host", "127.0.0.1", "--drain", "0")
+    register = ("register", name, "--port", "9", "--host", "127.0.0.1")
     options = {"server": base.server, "command": base.command()}
     with base.cli.start(*register, **options) as provider:
         assert provider.read_json()["event"] == "registered"
@@ -166,7 +166,7 @@ def test_register_deregisters_on_sigint_and_watch_reports_it(base: BaseInstall) 
 
 
 def test_doctor_checks_the_machine(base: BaseInstall) -> None:
-    result = base._replace(server=None).run("doctor", *FREE_PORTS)
+    result = base._replace(server=None).run("doctor")
 
     assert result.json["findings"], result
 

@@ -34,7 +34,7 @@ def test_calls_survive_loss_of_link_site_and_node() -> None:
     ],
 )
 def test_invalid_site_option_is_rejected(tmp_path: Path, site: str, message: str) -> None:
-    result = Cli(tmp_path).spawn("serve", *FREE_PORTS, "--memory", "--site", site)
+    result = Cli(tmp_path).spawn("serve", *FREE_PORTS, "--site", site)
 
     assert message in result.err
     assert "hidden" not in result.err

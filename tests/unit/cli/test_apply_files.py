@@ -8,9 +8,10 @@ from pathlib import Path
 import jsonschema
 import pytest
 
+from docgen.reference.apply import schema_text
 from tests.support.paths import ROOT
 from waypost._cli.apply.files import read_configuration
-from waypost._cli.apply.tables import IdentityTable, RolloutTable, schema_text
+from waypost._cli.apply.tables import IdentityTable, RolloutTable
 from waypost._protocol.identities import Grants
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost.errors import Invalid

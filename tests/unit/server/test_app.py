@@ -28,14 +28,13 @@ def listening(server: Server) -> set[str]:
         ("http_port", {"native"}),
         ("dns_port", {"native", "http"}),
         ("https_port", {"native", "http", "dns"}),
-        ("dns_tls_port", {"native", "http", "dns", "https"}),
     ],
 )
 async def test_failed_start_releases_ports_and_data_directory(
     tmp_path: Path, option: str, started: set[str]
 ) -> None:
     node = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
-    options = "native_port", "http_port", "dns_port", "https_port", "dns_tls_port"
+    options = "native_port", "http_port", "dns_port", "https_port"
     ports = {each: free_port() for each in options}
     with socket.create_server(("127.0.0.1", 0)) as taken:
         server = Server(ServerConfig(node=node, **ports | {option: taken.getsockname()[1]}))

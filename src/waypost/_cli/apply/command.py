@@ -12,7 +12,7 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.apply import differences
 from waypost._cli.apply.files import Written, entry_text, line_text, read_configuration
-from waypost._cli.apply.tables import TABLES, schema_text, table_of, values_of
+from waypost._cli.apply.tables import TABLES, table_of, values_of
 from waypost._cli.client_calls import default_namespace, run
 from waypost._cli.options import (
     anyway_option,
@@ -75,20 +75,16 @@ def diff(path: Path, server: str, **options: Any) -> int | None:
 
 
 @click.command(short_help="Print the configuration as TOML.")
-@click.option("--schema", is_flag=True, help="Print the JSON Schema of the files instead.")
 @namespace_option
 @server_option
 @json_option
-def export(schema: bool, namespace: str | None, server: str) -> int | None:
+def export(namespace: str | None, server: str) -> int | None:
     """Print the declared services and namespaces, the identities and the trust rules.
 
     The output has no secrets, and only the entries that you may change or view. With a namespace,
     it has only that namespace's services, and the entries that were applied with it. Applying the
     output changes nothing.
     """
-    if schema:
-        click.echo(schema_text(), nl=False)
-        return exits.OK
     return run(_export(server, namespace), "export the configuration", server)
 
 

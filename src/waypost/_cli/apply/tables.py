@@ -221,17 +221,6 @@ TABLES: Final[dict[EntryKind, type[Table]]] = {
 """The type of the entries of each kind, in the order of an export."""
 
 
-def schema_text() -> str:
-    """Return the JSON Schema of a file, in draft 7, which all editors for TOML support."""
-    _, definitions = msgspec.json.schema_components(
-        [ConfigurationFile], ref_template="#/definitions/{name}"
-    )
-    root = definitions.pop(ConfigurationFile.__name__) | {"title": "Waypost configuration"}
-    schema = {"$schema": "http://json-schema.org/draft-07/schema#", **root}
-    encoded = msgspec.json.encode(schema | {"definitions": definitions})
-    return msgspec.json.format(encoded).decode() + "\n"
-
-
 def entry_of(name: str, table: Table) -> Entry:
     """Convert a table to an entry, or raise ``Invalid``. Secret URLs come from the environment."""
     match table:

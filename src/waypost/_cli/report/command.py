@@ -160,9 +160,7 @@ class _Reporter:
             write_now("waypost: The registry accepts the reports again.")
 
     def _follow(self, receipt: ReportReceipt) -> None:
-        self._interval_s = receipt.interval_ms / 1000 or REPORT_S
-        if not receipt.interval_ms:
-            self._warn("off", "The node discards all reports. Start it without --no-traffic.")
+        self._interval_s = receipt.interval_ms / 1000
         for service, addresses in receipt.unknown.items():
             self._warn(
                 "unknown",

@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -18,7 +19,7 @@ from waypost._cli import client_calls
 from waypost._cli.options import Word, duration, is_given
 from waypost._cli.run import child
 from waypost._cli.run.detect import parse_python
-from waypost._cli.run.provider import Provider
+from waypost._cli.run.provider import DRAIN_S, Provider
 from waypost._cli.run.register import instance_details, instance_options
 from waypost._cli.run.supervisor import die_of
 from waypost._cli.terminal import warn
@@ -40,7 +41,16 @@ from waypost.integrations._options import service_of
 
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _VARIABLES: Final = {"lane": LANE_VARIABLE, "zone": ZONE_VARIABLE, "version": VERSION_VARIABLE}
-"""These options are passed as variables, so that they also apply to the program's own clients."""
+"""These settings are passed as variables, so that they also apply to the program's own clients."""
+
+
+def _json_file(path: str) -> dict[str, Any]:
+    try:
+        return msgspec.json.decode(Path(path).read_bytes(), type=dict[str, Any])
+    except (OSError, msgspec.DecodeError) as error:
+        raise click.BadParameter(
+            f"Cannot read the file ({error}). It must contain a single JSON object."
+        ) from None
 
 
 class _RunCommand(click.Command):
@@ -81,6 +91,34 @@ class _RunCommand(click.Command):
     metavar="SIGNAL",
     help="The signal that stops the program gracefully, if not TERM. Use QUIT for nginx and "
     "php-fpm, or WINCH for Apache.",
+)
+@click.option(
+    "--drain",
+    type=duration,
+    default=f"{DRAIN_S:g}s",
+    show_default=True,
+    help="On shutdown, how long to wait for consumers to confirm the drain and for the "
+    "program's requests in flight to finish.",
+)
+@click.option(
+    "--load-from",
+    metavar="PATH",
+    default="",
+    help="The path of the llama.cpp, vLLM or SGLang metrics, such as /metrics. Instances "
+    "with long queues then receive less traffic, and a shutdown waits until the queue is "
+    "empty.",
+)
+@click.option(
+    "--mcp",
+    type=_json_file,
+    metavar="FILE",
+    help="The server.json file, if the instance is an MCP server.",
+)
+@click.option(
+    "--a2a",
+    type=_json_file,
+    metavar="FILE",
+    help="The agent card, if the instance is an A2A agent.",
 )
 @instance_options
 def run(

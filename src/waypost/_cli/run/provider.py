@@ -57,6 +57,8 @@ _ENDED_EARLY: Final = (
     "The program exited before the drain was complete, so requests may have failed. Send stop "
     "signals only to 'waypost run' (with systemd, set KillMode=mixed)."
 )
+DRAIN_S: Final = 25.0
+"""Generated responses are long, so a drain may use most of the 30 s that Kubernetes allows."""
 _T = TypeVar("_T")
 
 
@@ -69,8 +71,8 @@ class Provider:
         namespace: str | None,
         details: dict[str, Any],
         *,
-        drain_s: float,
-        load_from: str,
+        drain_s: float = DRAIN_S,
+        load_from: str = "",
     ) -> None:
         """Store the settings. ``details`` has the keyword arguments for ``Registry.register``."""
         self._name, self._namespace = name, namespace

@@ -1,11 +1,10 @@
 """The ``waypost register`` command, and the options that it shares with ``waypost run``."""
 
+import os
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import click
-import msgspec
 
 import waypost
 from waypost._cli.client_calls import log_warnings, run
@@ -21,18 +20,8 @@ from waypost._cli.options import (
 from waypost._cli.run.provider import Provider
 from waypost._client.check import complete_checks
 from waypost._client.desired_state import PLACEHOLDER_PORT
-from waypost._client.options import VERSION_VARIABLE
+from waypost._client.options import VERSION_VARIABLE, ZONE_VARIABLE
 from waypost.errors import Invalid
-
-
-def _json_file(path: str) -> dict[str, Any]:
-    try:
-        return msgspec.json.decode(Path(path).read_bytes(), type=dict[str, Any])
-    except (OSError, msgspec.DecodeError) as error:
-        raise click.BadParameter(
-            f"Cannot read the file ({error}). It must contain a single JSON object."
-        ) from None
-
 
 instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
     click.option(
@@ -57,7 +46,6 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
         multiple=True,
         help="A metadata entry. Can be repeated.",
     ),
-    click.option("--zone", default="", help="The zone that the instance runs in."),
     click.option(
         "--version",
         envvar=VERSION_VARIABLE,
@@ -77,15 +65,6 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
         help="How long the registration lasts without a heartbeat. With 0, it never expires.",
     ),
     click.option(
-        "--drain",
-        type=duration,
-        # Generated responses are long, so use most of the 30 seconds that Kubernetes allows.
-        default="25s",
-        show_default=True,
-        help="On shutdown, how long to wait for consumers to confirm the drain and for the "
-        "program's requests in flight to finish.",
-    ),
-    click.option(
         "--check",
         "checks",
         multiple=True,
@@ -100,32 +79,6 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
         show_default=True,
         help="The time between health checks.",
     ),
-    click.option(
-        "--check-timeout",
-        type=duration,
-        default="0",
-        help="The timeout of each health check. [default: 10s, or the interval if shorter]",
-    ),
-    click.option(
-        "--mcp",
-        type=_json_file,
-        metavar="FILE",
-        help="The server.json file, if the instance is an MCP server.",
-    ),
-    click.option(
-        "--a2a",
-        type=_json_file,
-        metavar="FILE",
-        help="The agent card, if the instance is an A2A agent.",
-    ),
-    click.option(
-        "--load-from",
-        metavar="PATH",
-        default="",
-        help="The path of the llama.cpp, vLLM or SGLang metrics, such as /metrics. Instances "
-        "with long queues then receive less traffic, and a shutdown waits until the queue is "
-        "empty.",
-    ),
     namespace_option,
     address_option,
     json_option,
@@ -136,9 +89,7 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
 @click.argument("name")
 @click.option("--port", type=int, required=True, help="The port that the service listens on.")
 @instance_options
-def register(
-    name: str, drain: float, load_from: str, namespace: str | None, server: str, **options: Any
-) -> int | None:
+def register(name: str, namespace: str | None, server: str, **options: Any) -> int | None:
     """Register an instance of the service NAME for as long as this command runs.
 
     With --ttl 0, the instance is permanent and the command exits. To start and register a program,
@@ -149,38 +100,36 @@ def register(
     4 request rejected or id taken over by another instance.
     """
     details = instance_details(**options)
-    provider = Provider(name, namespace, details, drain_s=drain, load_from=load_from)
+    provider = Provider(name, namespace, details)
     provider.validate()
     log_warnings()
     return run(provider.run(server), f"register {name!r}", server)
 
 
 def instance_details(
-    checks: Sequence[str], check_interval: float, check_timeout: float, **details: Any
+    checks: Sequence[str], check_interval: float, **details: Any
 ) -> dict[str, Any]:
     """Convert the values of the options to the keyword arguments of ``Registry.register``."""
-    parsed = _checks(checks, check_interval, check_timeout, details["port"] or PLACEHOLDER_PORT)
-    return details | {"meta": dict(details["meta"]), "checks": parsed}
+    parsed = _checks(checks, check_interval, details["port"] or PLACEHOLDER_PORT)
+    zone = os.environ.get(ZONE_VARIABLE, "")
+    return details | {"zone": zone, "meta": dict(details["meta"]), "checks": parsed}
 
 
-def _checks(
-    texts: Sequence[str], interval: float, timeout: float, port: int
-) -> list[waypost.Check] | None:
+def _checks(texts: Sequence[str], interval: float, port: int) -> list[waypost.Check] | None:
     """Parse and validate the ``--check`` values. Return None if there are none."""
     if not texts:
         return None
-    checks = [_check(text, interval, timeout) for text in texts]
+    checks = [_check(text, interval) for text in texts]
     try:
         # This call only validates the checks, so its result is discarded.
         complete_checks(checks, waypost.Instance("", "", "127.0.0.1", port))
     except Invalid as error:
-        is_time = error.field in ("check.interval", "check.timeout")
-        option = f"--{error.field.replace('.', '-')}" if is_time else "--check"
+        option = "--check-interval" if error.field == "check.interval" else "--check"
         raise click.BadParameter(error.message, param_hint=option) from error
     return checks
 
 
-def _check(text: str, interval: float, timeout: float) -> waypost.Check:
+def _check(text: str, interval: float) -> waypost.Check:
     kind, equals, target = text.partition("=")
     if kind not in ("http", "tcp", "grpc", "mcp") or (equals and not target):
         raise click.BadParameter(
@@ -195,4 +144,4 @@ def _check(text: str, interval: float, timeout: float) -> waypost.Check:
     elif kind == "grpc" and target and not {":", "/"} & set(target):
         target = f"/{target}"
     what: dict[str, Any] = {kind: target or True}
-    return waypost.Check(**what, interval=interval, timeout=timeout)
+    return waypost.Check(**what, interval=interval)

@@ -94,7 +94,6 @@ def _address_text(text: str) -> str:
     metavar="DIR",
     help="Store data in this directory, so that acknowledged writes survive a crash.",
 )
-@click.option("--memory", is_flag=True, help="Store data in memory only. This is the default.")
 @click.option(
     "--host",
     default=LOOPBACK,
@@ -201,7 +200,6 @@ def _address_text(text: str) -> str:
 def serve(
     name: str,
     data_dir: str | None,
-    memory: bool,  # noqa: ARG001 - see _refuse_contradictions
     host: str,
     native_port: int,
     http_port: int,
@@ -313,7 +311,6 @@ def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
             ports = {
                 "--port": config.native_port,
                 "--http-port": config.http_port,
-                "--dns-tls-port": config.dns_tls_port,
                 "--dns-port": config.dns_port,
                 "--xds-port": config.xds_port,
                 "--https-port": config.effective_https_port,
@@ -339,13 +336,11 @@ def _refuse_contradictions(options: dict[str, Any]) -> None:
         raise click.UsageError(
             "--check-scripts is not available on Windows. Use an HTTP, TCP or TTL check instead."
         )
-    if options["memory"] and data_dir:
-        raise click.UsageError("--memory and --data-dir are mutually exclusive.")
     if options["accept_data_loss"] and not data_dir and not options["etcd"]:
         raise click.UsageError("--accept-data-loss requires --data-dir or --etcd.")
-    if options["etcd"] and (data_dir or options["memory"] or is_of_cluster):
+    if options["etcd"] and (data_dir or is_of_cluster):
         raise click.UsageError(
-            "--etcd stores all data in etcd. Remove --data-dir, --memory, --cluster and --join."
+            "--etcd stores all data in etcd. Remove --data-dir, --cluster and --join."
         )
     if options["etcd"] and not is_given("name"):
         raise click.UsageError("Each node that uses --etcd needs a unique name. Add --name.")

@@ -188,14 +188,6 @@ API_OPTIONS: Final = (
         "names look like orders.service.example.org.",
     ),
     click.option(
-        "--mcp-a2a-domain",
-        type=_domain,
-        default="",
-        metavar="NAME",
-        help="The domain used to name MCP servers and A2A agents that do not specify one. "
-        "[default: waypost.internal]",
-    ),
-    click.option(
         "--keys-max",
         type=click.IntRange(1, 64 << 10),
         default=256,
@@ -243,19 +235,6 @@ API_OPTIONS: Final = (
         "by the registry. The file is reloaded when it changes.",
     ),
     click.option("--tls-key", type=_FILE, metavar="FILE", help="The private key for --tls-cert."),
-    click.option(
-        "--dns-tls-port",
-        type=PORT,
-        metavar="PORT",
-        help="The port for DNS over TLS, usually 853. Disabled by default.",
-    ),
-    click.option(
-        "--client-ca",
-        type=_FILE,
-        metavar="FILE",
-        help="Also accept xDS clients with a certificate signed by this CA. See 'waypost "
-        "allow --certificate-name'.",
-    ),
     click.option(
         "--proxy-from",
         type=_networks,
@@ -309,11 +288,6 @@ API_OPTIONS: Final = (
         metavar="NAME[,NAME]",
         help="Refuse the writes of these identities, IP addresses or commands, as the error of a "
         "failed log entry names them.",
-    ),
-    click.option(
-        "--traffic/--no-traffic",
-        default=True,
-        help="Collect the traffic metrics that consumers and providers report. Rollouts need them.",
     ),
 )
 

@@ -66,7 +66,7 @@ class Recovery(msgspec.Struct, frozen=True):
     """The lines that describe a failed entry and the writes that are discarded with it, if any."""
 
 
-def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
+def plan(paths: Sequence[Path]) -> Recovery:
     """Inspect the data directories without modifying them, and return a recovery plan."""
     found = [(path, inspect_directory(path)) for path in paths]
     _require_same_cluster(found)
@@ -90,7 +90,7 @@ def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
     epoch = Epoch(
         secrets.randbits(63) | 1,
         max(_newest_number(each) for _, each in found) + 1,
-        engine or (REPLACES_ETCD if now.engine == "etcd" else now.engine),
+        REPLACES_ETCD if now.engine == "etcd" else now.engine,
         {nid: peer for nid, peer in now.members.items() if nid in taken},
         last + 1,
         0,

@@ -33,8 +33,6 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The identities, addresses and commands whose writes the node refuses."""
     runs_scripts: bool = False
     """Whether local programs may register checks that run scripts on this machine."""
-    collects_traffic: bool = True
-    """Whether the node accepts traffic reports."""
     has_users_certificate: bool = False
     """Whether the TLS listeners use an operator-provided certificate instead of the built-in one.
     """

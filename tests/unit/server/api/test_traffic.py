@@ -286,11 +286,11 @@ async def test_parent_and_child_report_their_own_calls_at_exit() -> None:
         assert [row.counts.requests for row in harness.rows] == [1, 1]
 
 
-@pytest.mark.parametrize("by", ["option", "variable", "node"])
+@pytest.mark.parametrize("by", ["option", "variable"])
 async def test_reports_can_be_switched_off(by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if by == "variable":
         monkeypatch.setenv("WAYPOST_REPORT_TRAFFIC", "0")
-    async with traffic_harness(traffic=by != "node") as harness:
+    async with traffic_harness() as harness:
         received = list[object]()
         monkeypatch.setattr(harness.traffic, "report", lambda *report: received.append(report))
         option = False if by == "option" else None
@@ -303,7 +303,6 @@ async def test_reports_can_be_switched_off(by: str, monkeypatch: pytest.MonkeyPa
         )
 
         assert not received
-        assert (await harness.get("traffic"))["is_collected"] == (by != "node")
 
 
 async def test_failing_calls_are_shown_only_to_principals_that_may_resolve_the_service() -> None:

@@ -5,7 +5,6 @@ import contextlib
 import errno
 import socket
 import time
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -50,15 +49,9 @@ from waypost._server.api.dns.replies import (
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
-from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.namespaces import DnsScope, scope_of_node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.transport.tls_listener import (
-    HandshakeQueue,
-    TlsListener,
-    listen,
-    listen_on_loopback,
-)
+from waypost._server.transport.tls_listener import listen_on_loopback
 
 _BIND_ATTEMPTS: Final = 16
 """How many random TCP ports to try when looking for a port that is also free for UDP.
@@ -106,7 +99,6 @@ class DnsServer:
         self._reply_rate = ReplyRate(time.monotonic, random)
         self._datagrams: list[Datagrams[Question | Alias | LargeQuery]] = []
         self._servers: list[asyncio.Server] = []
-        self._tls_listener: TlsListener | None = None
         self._connections: set[DnsConnection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._large = LargeQueries(self._replies, self._tasks)
@@ -139,16 +131,6 @@ class DnsServer:
         self._registry.metrics.add(self._counts.metrics)
         self._registry.node.on_tick.append(self._replies.expire)
         return address
-
-    def start_tls(
-        self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
-    ) -> tuple[str, int]:
-        """Start listening for DNS over TLS (RFC 7858), and return the bound host and port."""
-        context = partial(certificate.context, "dot")
-        self._tls_listener = TlsListener(
-            listen(self._host, port), handshakes, context, self._connected
-        )
-        return self._tls_listener.address
 
     async def _open(self) -> tuple[str, int] | None:
         """Bind the TCP and UDP sockets and return their address.
@@ -204,8 +186,6 @@ class DnsServer:
 
     async def stop(self) -> None:
         """Close all sockets and cancel the forwarded queries in progress."""
-        if self._tls_listener is not None:
-            self._tls_listener.close()
         for each in self._datagrams:
             asyncio.get_running_loop().remove_reader(each)
         self._close_datagrams()

@@ -7,8 +7,8 @@ from waypost._server.api.mcp_a2a.mcp_registry_api import McpRegistryApi
 from waypost._server.registry.views.interface import ReadView
 
 
-def directory_apis(reads: ReadView, domain: str) -> dict[str, DirectoryApi]:
+def directory_apis(reads: ReadView) -> dict[str, DirectoryApi]:
     """Return the APIs, keyed by the first path segment of their routes."""
-    directory = Directory(reads, domain or "waypost.internal")
+    directory = Directory(reads, "waypost.internal")
     apis = McpRegistryApi(reads, directory), CardsApi(reads, directory)
     return {path.split("/")[1]: api for api in apis for path in api.router.resources}

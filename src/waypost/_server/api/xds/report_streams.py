@@ -176,7 +176,7 @@ class ReportStream:
             self._report()
 
     def _wanted_interval_s(self) -> float:
-        usual_s = self._traffic.interval_ms / 1000 or INTERVAL_S_MAX
+        usual_s = self._traffic.interval_ms / 1000
         return max(usual_s, self._budget.shortest_interval_s(self._client_info.account))
 
     def _check_interval(self) -> None:
@@ -203,15 +203,14 @@ class ReportStream:
             await budget.renewed()
         await pause()
         self._check_access()
-        if self._traffic.is_collected:
+        began_s = thread_time()
+        for cost in self._reader.read(data):
+            self._note_counts()
+            if cost and not budget.take(account, cost, (thread_time() - began_s) * 1e6):
+                self._is_partial = True
+                break
+            await pause()
             began_s = thread_time()
-            for cost in self._reader.read(data):
-                self._note_counts()
-                if cost and not budget.take(account, cost, (thread_time() - began_s) * 1e6):
-                    self._is_partial = True
-                    break
-                await pause()
-                began_s = thread_time()
         self._read_s = self._clock()
         self._client_info.hold_more(UNFINISHED, -size)
 

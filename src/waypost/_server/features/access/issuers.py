@@ -183,7 +183,7 @@ class Issuer:
         except jwt.ImmatureSignatureError:
             raise InvalidClaim(
                 "The JWT's claim 'nbf' or 'iat' is in the future. Correct the clocks, or raise the "
-                "trust rule's --leeway."
+                "trust rule's leeway with 'waypost apply'."
             ) from None
         except jwt.MissingRequiredClaimError as error:
             raise InvalidClaim(

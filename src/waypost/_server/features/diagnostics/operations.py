@@ -216,7 +216,6 @@ class Diagnostics:
             failures,
             splits,
             with_bad_calls,
-            self._traffic.is_collected,
             without_reports,
             namespaces=sorted({namespace_of(each) or NO_NAMESPACE for each in known})[
                 :_NAMESPACES_MAX

@@ -89,10 +89,7 @@ class Traffic:
         clock: Callable[[], int],
         wall_ms: Callable[[], int],
         peers: PeerChannels,
-        *,
-        is_collected: bool,
     ) -> None:
-        self.is_collected = is_collected
         self.on_counts: list[OnCounts] = []
         """Callbacks that run for every service in every report of the cluster."""
         self._channel = peers.channel("traffic", self._take_relayed)
@@ -122,8 +119,8 @@ class Traffic:
 
     @property
     def interval_ms(self) -> int:
-        """The time until a client's next report, or 0 if this node accepts no reports."""
-        return round(max(self.shortest_s, self._slowed_s) * 1000) if self.is_collected else 0
+        """The time until a client's next report."""
+        return round(max(self.shortest_s, self._slowed_s) * 1000)
 
     def unix_ms(self, slot: int) -> int:
         """Return the time at which a slot begins, even if the wall clock has been set since."""
@@ -150,8 +147,6 @@ class Traffic:
 
     def report(self, identity: str, report: TrafficReport) -> None:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
-        if not self.is_collected:
-            return
         known = {name: self._known_rows(name, rows) for name, rows in report.services.items()}
         report.services = {name: rows for name, rows in known.items() if rows}
         now_s = self._now_s()
@@ -214,7 +209,7 @@ class Traffic:
         """Record the reports that a peer has received."""
         sent_s, reports = _decode_relayed(body)
         now_s = self._now_s()
-        async for each in cooperatively(reports if self.is_collected else []):
+        async for each in cooperatively(reports):
             reporter = Reporter(each.identity, each.report.consumer, False, each.report.source)
             self._add(reporter, each.report, now_s - (sent_s - each.received_s))
         return b""

@@ -47,7 +47,7 @@ async def traffic_list(traffic: Traffic, shows: Callable[[str], bool]) -> Traffi
     async for name in cooperatively(await sorted_cooperatively(list(store.services))):
         if shows(name) and (summary := store.summary(name)) is not None:
             services[name] = summary
-    return TrafficList(traffic.is_collected, _has_dropped(traffic), services)
+    return TrafficList(_has_dropped(traffic), services)
 
 
 def _has_dropped(traffic: Traffic) -> bool:
@@ -79,7 +79,6 @@ async def service_traffic(
             total_of(served).figures(window.seconds), unaccounted=summary.unaccounted
         )
     return ServiceTraffic(
-        traffic.is_collected,
         summary.is_partial if summary else _has_dropped(traffic),
         summary,
         traffic.since_ms,

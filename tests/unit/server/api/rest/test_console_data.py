@@ -207,12 +207,6 @@ async def test_rollout_is_listed_before_other_healthy_services(rest: RestHarness
     assert [each["service"] for each in overview["services"]] == ["d", "c", "a", "b"]
 
 
-async def test_overview_shows_that_traffic_is_not_collected(rest: RestHarness) -> None:
-    assert (await rest.get("/api/v1/overview"))["is_traffic_collected"]
-    async with running_server(traffic=False) as server:
-        assert not (await server.request("/api/v1/overview")).json()["is_traffic_collected"]
-
-
 async def test_cluster_report_lists_dead_agents_first(rest: RestHarness) -> None:
     for name in ("m-1", "m-2", "m-3"):
         await rest.features.agents.report(AgentReport(name, f"127.0.0.{name[-1]}"))

@@ -128,15 +128,6 @@ async def called_service(old: int = 1, new: int = 1) -> AsyncIterator[Harness]:
 # Starting
 
 
-async def test_node_without_traffic_reports_warns_at_the_start() -> None:
-    async with running_server(traffic=False) as server:
-        await server.register("web", "w", host="127.1.0.1", version="1")
-
-        status = await server.features.rollouts.handle(RolloutRequest("web", "start", "2"))
-
-        assert "--no-traffic" in status.warning
-
-
 def test_step_whose_odds_round_to_zero_is_refused() -> None:
     with pytest.raises(Invalid, match=r"from 0\.01 to 100"):
         validate_plan(RolloutPlan(steps=(5e-324, 100)))

@@ -41,7 +41,6 @@ class TrafficHarness:
             lambda: round(self.now_s * 1e9),
             lambda: round((EPOCH_S + self.now_s) * 1000),
             Mock(),
-            is_collected=True,
         )
 
     def service(self, name: str) -> dict[str, Record] | None:

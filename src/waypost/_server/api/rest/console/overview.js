@@ -109,10 +109,10 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
   ),
 ];
 
-function serviceRow(health, { failures, splits, is_traffic_collected }) {
+function serviceRow(health, { failures, splits }) {
   const { service, pickable, instances, traffic, lanes } = health;
   const own = (byService) => Object.hasOwn(byService, service) && byService[service];
-  const noFigures = is_traffic_collected ? t("no reports", "没有上报") : t("off (--no-traffic)", "已关闭（--no-traffic）");
+  const noFigures = t("no reports", "没有上报");
   const countTone = toneOf({ ...health, traffic: null });
   return [
     [

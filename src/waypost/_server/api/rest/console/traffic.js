@@ -53,9 +53,7 @@ export function trafficTiles(current) {
 }
 
 /** Returns the reasons why the figures are missing or may be wrong. */
-export function caveats({ is_collected, is_partial, current }) {
-  if (!is_collected)
-    return h("p.verdict", t("This node runs with --no-traffic, so it has no traffic figures.", "此节点以 --no-traffic 运行，没有流量数据。"));
+export function caveats({ is_partial, current }) {
   return [
     !current &&
       h(

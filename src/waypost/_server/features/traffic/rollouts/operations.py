@@ -214,8 +214,6 @@ class RolloutOperations:
                 f"Version {version} is now the canary, so a newer version gets most calls. To go "
                 "back instead, promote this canary, and then set a split or stop the newer version."
             )
-        elif not self._node.settings.collects_traffic:
-            warning = "The node runs with --no-traffic, so the version will not be measured."
         elif silent := [name for name in status.witnesses if tenant_of(name) not in callers]:
             warning = (
                 f"No calls from the witness {' or '.join(map(repr, silent))} were reported. "

@@ -51,7 +51,7 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
         if new_ms is not None and old_ms is not None:
             why += f" Its p{percent} was {new_ms:,g} ms, against {old_ms:,g} ms."
         if signal == "cold":
-            why += " If it only needs time to warm up, use --warm-up."
+            why += " If it only needs time to warm up, set warm_up in the rollout's plan."
     sources = f" Reported by: {', '.join(new.sources)}." if new.sources else ""
     return f"Version {version} {why}{sources}"
 
