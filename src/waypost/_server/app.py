@@ -70,7 +70,6 @@ from waypost._server.listeners import (
     http_listeners,
     import_apis,
 )
-from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate, SignedByRegistry, UsersFiles
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import metric
@@ -255,12 +254,12 @@ class Server:
         import_apis(self.config)
         try:
             await self._open_links()
-            port, client_certificates = await self._open_node()
+            port = await self._open_node()
         except BaseException:
             await self._close_links()
             raise
         try:
-            await self._serve(port, client_certificates)
+            await self._serve(port)
         except BaseException:
             await self.stop()
             raise
@@ -308,13 +307,12 @@ class Server:
         if links is not None:
             await links.close()
 
-    async def _open_node(self) -> tuple[NativePort, ClientCertificates]:
+    async def _open_node(self) -> NativePort:
         """Open the native-protocol port and start the node. Close the port if startup fails."""
         config = self.config
         keys = await open_keys(config.node)
         if config.tls_files is not None:
             self._certificate = ServerCertificate(UsersFiles(*config.tls_files))
-        client_certificates = ClientCertificates(keys)
         wants_tls = {config.https_port, config.xds_tls_port} != {None}
         if wants_tls and self._certificate is None and not keys.trusted:
             raise Invalid(
@@ -347,9 +345,9 @@ class Server:
         except BaseException:
             port.close()
             raise
-        return port, client_certificates
+        return port
 
-    async def _serve(self, port: NativePort, client_certificates: ClientCertificates) -> None:
+    async def _serve(self, port: NativePort) -> None:
         config = self.config
         advertised, _ = split_host_port(config.node.address or self.native_address)
         own_host = "" if is_loopback(config.host) else advertised
@@ -371,7 +369,6 @@ class Server:
             features,
             port,
             self.native,
-            client_certificates,
             self.addresses,
         )
         await self._start_listeners([NativeListener(self._context)])

@@ -23,7 +23,6 @@ from waypost._server.api.xds.packages import require_xds
 from waypost._server.config import NATIVE_PORT, ServerConfig
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.features.container import Features
-from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.namespaces import DnsScope
 from waypost._server.registry.node import Node
@@ -71,7 +70,6 @@ class ListenerContext(msgspec.Struct, frozen=True):
     """The native-protocol port, which also holds the TLS handshake queue that all listeners share.
     """
     native: NativeServer
-    client_certificates: ClientCertificates
     addresses: dict[str, str]
     """The ``host:port`` of each open port, by name."""
 
@@ -237,9 +235,7 @@ class XdsListener(Listener):
     async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
         if (port := context.config.effective_xds_tls_port) is not None:
-            address = await self.server.start_tls(
-                port, certificate, context.client_certificates, context.port.handshakes
-            )
+            address = await self.server.start_tls(port, certificate, context.port.handshakes)
             context.publish("xds_tls", address)
 
     async def stop(self) -> None:

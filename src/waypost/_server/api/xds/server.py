@@ -198,16 +198,12 @@ class XdsServer:
         self,
         port: int,
         certificate: ServerCertificate,
-        clients: ClientCertificates,
         handshakes: HandshakeQueue,
     ) -> tuple[str, int]:
         """Start listening for TLS on a separate port, and return the bound host and port."""
         inner_port = await self._serve(INNER_HOST, 0, is_behind_front=True)
-        context = partial(certificate.context, "h2", clients.request_certificate)
-        self._front, self._certificates = (
-            Front(self._registry.connection_tracker, inner_port, context),
-            clients,
-        )
+        context = partial(certificate.context, "h2", self._certificates.request_certificate)
+        self._front = Front(self._registry.connection_tracker, inner_port, context)
         self._node.keys.on_change.append(self._front.verify_again)
         self._listener = TlsListener(
             listen(self._host, port), handshakes, context, self._front.make_protocol
