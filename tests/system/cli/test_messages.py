@@ -15,7 +15,7 @@ LONG_HOST = "orders-7d9f8b6c5d-x2x4z.payments.svc.shops.invalid"
     ("arguments", "message"),
     [
         ("resolv orders", "Did you mean 'resolve'?"),
-        ("resolve orders --helth any", "Did you mean '--health'?"),
+        ("drain orders a --dedline 1s", "Did you mean '--deadline'?"),
         ("resolve orders --health pasing", "Did you mean 'passing'?"),
         ("serve --engine pasox", "Did you mean 'paxos'?"),
         ("serve --without cnsul", "Did you mean 'consul'?"),

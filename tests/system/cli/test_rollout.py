@@ -149,7 +149,8 @@ def test_invalid_value_names_its_option(
 
 
 def test_webhook_stays_secret(cli: Cli, server: str, name: str) -> None:
-    declare(cli, server, name, 'notify_url = "http://127.1.0.1:9/hooks/secret?key=secret"')
+    cli.env["HOOK"] = "http://127.1.0.1:9/hooks/secret?key=secret"
+    declare(cli, server, name, 'notify_url_env = "HOOK"')
 
     started = start(cli, server, name)
 
