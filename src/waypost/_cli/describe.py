@@ -31,6 +31,7 @@ from waypost._protocol.overrides import InstanceOverride
 from waypost._protocol.rollouts import RolloutStatus, VersionShare
 from waypost._protocol.routing import Split, shares_text, state_text
 from waypost._protocol.traffic import sources_text
+from waypost._protocol.statuses import FAILURES, STATUSES
 from waypost._protocol.wire import Inspect
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_pickable, lane_name
@@ -42,6 +43,7 @@ _ROWS_MAX: Final = 5
 """The number of rows in each list, so that the whole description fits on one screen."""
 _CHANGES_MAX: Final = 20
 """The number of changes in the JSON, which is the default of ``waypost history``."""
+_REJECTIONS: Final = STATUSES - FAILURES
 _HIDDEN: Final = {
     "checks": "The token may not see the checks, which needs the register or the operate grant.",
     "callers": "The token may not see the callers, which needs the operate grant.",
@@ -147,6 +149,7 @@ def _as_json(shown: _Description) -> dict[str, object]:
         "declared": shown.details.declared,
         "instances": list(map(instance_view, shown.records)),
         "lanes": {lane: list(map(instance_view, some)) for lane, some in shown.lanes.items()},
+        "lane_faults": shown.details.lane_faults,
         "checks": None if checks is None else list(map(output.check_view, checks)),
         "overrides": shown.overrides,
         "versions": shown.details.versions,
@@ -181,7 +184,7 @@ def _print(registry: "waypost.Registry", shown: _Description) -> None:
             styled(f"{each.kind}: {each.message}", output.problem_color(each))
             for each in details.problems
         ]
-        or ["none"],
+        + [styled(f"Lane {lane}: {why}", "yellow") for lane, why in details.lane_faults.items()],
     }
     width = max(map(len, facts))
     for label, lines in facts.items():
@@ -244,7 +247,7 @@ def _rollout_text(rollout: RolloutStatus | None) -> str:
 
 
 def _version_text(shown: VersionShare) -> str:
-    facts = f"{shown.verdict}, {shown.healthy} healthy, {shown.share:g}% of the calls"
+    facts = f"{shown.verdict}, {shown.healthy} usable, {shown.share:g}% of the calls"
     return f"{shown.version or '(none)'}: {facts}. {shown.why}"
 
 
@@ -294,5 +297,6 @@ def _figures_text(figures: TrafficFigures) -> str:
         f"{figures.rate:,.1f} req/s",
         f"{errors} ({figures.main_error})" if figures.main_error else errors,
     ]
+    parts += [f"{n:,} with status {s}" for s, n in figures.statuses.items() if s in _REJECTIONS]
     parts += [] if figures.p99_ms is None else [f"p99 {figures.p99_ms:,.1f} ms"]
     return ", ".join(parts + [f"{figures.overdue:,} overdue"] * bool(figures.overdue))

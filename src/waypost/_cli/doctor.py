@@ -33,7 +33,7 @@ from waypost._protocol.admin_wire import ClusterRequest, ClusterState
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.credentials import WARN_OF_END_MS
 from waypost._protocol.durations import format_time_left
-from waypost._protocol.problems import CLOCK_POOR_S
+from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem
 from waypost._protocol.wire import NodeStatus
 from waypost._server.transport.operator_socket import (
     find_operator_connection_string,
@@ -595,19 +595,25 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
         found.append(
             Finding("leader", "bad", "The cluster has no leader and cannot accept writes.", remedy)
         )
-    return found + [finding for each in up.values() for finding in _judge_problems(each)]
+    return found + _judge_problems(list(up.values()))
 
 
-def _judge_problems(status: NodeStatus) -> list[Finding]:
-    """Convert the problems that a node reports into findings."""
-    check = f"health of {status.node}"
-    findings = [
+def _judge_problems(statuses: list[NodeStatus]) -> list[Finding]:
+    """Convert each problem into one finding, however many nodes report it."""
+    findings, reporters = list[Finding](), dict[NodeProblem, list[str]]()
+    for status in statuses:
+        for problem in status.problems:
+            reporters.setdefault(problem, []).append(status.node)
+        if not status.problems:
+            text = "The node reports no problems to this client."
+            findings.append(Finding(f"health of {status.node}", "good", text))
+    return findings + [
         Finding(
-            check,
+            f"health of {problem.service or ', '.join(nodes)}",
             "bad" if problem.is_failure else "poor",
             problem.message,
-            f"See Waypost{problem.kind} in docs/how-to/runbook.md.",
+            (problem.command and f"Run '{problem.command}'. ")
+            + f"See Waypost{problem.kind} in docs/how-to/runbook.md.",
         )
-        for problem in status.problems
+        for problem, nodes in reporters.items()
     ]
-    return findings or [Finding(check, "good", "The node reports no problems to this client.")]

@@ -78,6 +78,8 @@ async def _show(registry: "waypost.Registry", request: ReadyRequest, state: Read
             if rollout.version == request.version:
                 result = state_text(rollout.state, rollout.label)
                 why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
+    if state in ("unhealthy", "canary", "rejected"):
+        why += f" See 'waypost describe {request.service}'."
     if output.is_for_people():
         echo(why)
     else:

@@ -10,9 +10,9 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes, shown_server
 from waypost._cli.terminal import echo, visible, warn
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import ServiceHealth, ServiceState, state_of
+from waypost._protocol.diagnostics import ServiceHealth, state_of
 from waypost._protocol.wire import Inspect, ServiceSummary, SiteStatus
-from waypost.model import split_lane
+from waypost.model import is_lane, split_lane
 
 
 @click.command()
@@ -24,16 +24,13 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     Any other service that is down, because it has crashed or clients call it, causes a warning.
     """
     listed = await registry.services(site)
-    body = b"[]" if site else await core_of(registry).inspect(Inspect("expected"))
-    expected = in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
+    expected = [] if site else await _expected(registry, of_lanes=False)
     minimums = {e.service: e.min_instances for e in expected if e.min_instances is not None}
     by_name = {name: ServiceSummary(name, 0, 0, 0) for name in minimums}
     by_name |= {each.service: each for each in in_namespace(registry, listed.services)}
     summaries = [by_name[name] for name in sorted(by_name)]
-    states: dict[str, ServiceState] = {each.service: each.state for each in expected}
-    for each in listed.services:
-        minimum = minimums.get(each.service, 0)
-        states[each.service] = state_of(each.instances, each.pickable, minimum)
+    states = {each.service: state_of(each.instances, each.pickable) for each in listed.services}
+    states |= {each.service: each.state for each in expected}
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
     if not output.is_for_people():
@@ -76,8 +73,14 @@ async def services(registry: "waypost.Registry", site: str) -> None:
             *namespace_notes(registry),
         )
     for health in expected:
-        if health.service not in by_name and health.state == "down":
-            warn(f"{health.service} is down. {health.why}")
+        if health.cause and (health.pickable or health.service not in by_name):
+            warn(f"{health.service} is {health.state}. {health.why}")
+
+
+async def _expected(registry: "waypost.Registry", *, of_lanes: bool) -> list[ServiceHealth]:
+    body = await core_of(registry).inspect(Inspect("expected"))
+    found = in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
+    return [each for each in found if is_lane(each.service) == of_lanes]
 
 
 @click.command(short_help="List the lanes that have instances.")
@@ -100,6 +103,8 @@ async def lanes(registry: "waypost.Registry") -> None:
         output.print_table(("LANE", "SERVICE", "INSTANCES", "USABLE"), texts, *notes)
     else:
         echo(" ".join(("No lane has an instance.", *notes)))
+    for health in await _expected(registry, of_lanes=True):
+        warn(f"{health.service} is {health.state}. {health.why}")
 
 
 @click.command(short_help="List the health checks of a service.")
@@ -176,6 +181,8 @@ async def status(registry: "waypost.Registry") -> int:
         output.print_table(("", shown_server(click.get_current_context().params["server"])), rows)
         for problem in problems:
             click.secho(visible(problem.message), fg=output.problem_color(problem), bold=True)
+            if problem.command:
+                echo(f"  {problem.command}")
     else:
         output.print_json(msgspec.Raw(msgspec.json.encode(shown)))
     return exits.NOT_AS_WANTED if any(each.is_failure for each in problems) else exits.OK

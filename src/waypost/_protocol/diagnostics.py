@@ -225,7 +225,7 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
 
 
 ServiceState = Literal["healthy", "degraded", "down", "absent"]
-Cause = Literal["declared", "crashed", "called"]
+Cause = Literal["declared", "crashed", "called", "unreachable", "rejecting", "failing"]
 
 
 def state_of(instances: int, pickable: int, minimum: int = 0) -> ServiceState:
@@ -248,16 +248,19 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     state: ServiceState = "healthy"
     """``down`` without a usable instance, and ``degraded`` with an unusable one or too few.
 
-    A service is ``absent`` if it has no instances and needs none.
+    A service is also ``degraded`` if its usable instances do not serve their calls. It is
+    ``absent`` if it has no instances and needs none.
     """
     why: str = ""
     """A sentence that explains the state, or "" if the service is healthy."""
     cause: Cause | None = None
-    """The reason why a service without instances is down, and otherwise None."""
+    """Why a service without instances is down, or why usable ones serve no calls, or None."""
     min_instances: int | None = None
     """The declared minimum of usable instances, or None if the service is not declared."""
     lanes: tuple[str, ...] = ()
     """The lanes that have instances. Those instances count toward no other field."""
+    versions: dict[str, int] = {}
+    """The number of instances of each of the five most common versions."""
 
 
 class ServiceDetails(msgspec.Struct, frozen=True):
@@ -275,6 +278,8 @@ class ServiceDetails(msgspec.Struct, frozen=True):
     """Whether the client may see who calls the service, and who has changed it."""
     versions: list[VersionShare]
     """The running versions, each with its share of the calls."""
+    lane_faults: dict[str, str]
+    """An explanation for each lane whose usable instances do not serve their calls."""
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):

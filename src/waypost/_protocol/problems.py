@@ -53,9 +53,13 @@ class NodeProblem(msgspec.Struct, frozen=True, gc=False):
     severity: Severity
     """``critical`` if the node is unready, ``error`` if something is broken, or ``warning``."""
     message: str
-    """A description of the problem, followed by the fix."""
+    """The cause of the problem, followed by the fix if one is known."""
     subject: str = ""
     """The name of the affected member, site or component, if the kind can have several."""
+    service: str = ""
+    """The full name of the affected service, or "" if the problem is not about one service."""
+    command: str = ""
+    """The command to run next, which works in every default namespace, or "" if there is none."""
 
     @property
     def is_failure(self) -> bool:

@@ -17,12 +17,11 @@ ReadyState = Literal[
 REASONS: Final[dict[ReadyState, str]] = {
     "unregistered": "The instance has not registered. If that lasts, check its log, its version "
     "and its connection to the registry.",
-    "unhealthy": "The instance is not healthy. See 'waypost describe NAME'.",
+    "unhealthy": "The instance is not healthy.",
     "circular": "A health check of the instance requests a readiness URL, which waits for that "
     "check. Point the check at the application's own path, such as /health.",
-    "canary": "The version is a canary, and waits for its verdict. See 'waypost describe NAME'.",
-    "rejected": "The version was rejected. See 'waypost history NAME' for the fault, and deploy "
-    "another version.",
+    "canary": "The version is a canary, and waits for its verdict.",
+    "rejected": "The version was rejected. Deploy another version.",
     "ready": "The instance has registered, and its version was accepted.",
     "unreachable": "The registry has not returned a verdict. See 'waypost status'.",
     "refused": "The registry refused to register this server. See the server's log.",

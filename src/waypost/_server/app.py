@@ -42,6 +42,7 @@ from waypost._server.features.checks.script_probe import Scripts
 from waypost._server.features.checks.silent_ports import SilentPorts
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.container import Features
+from waypost._server.features.diagnostics.call_faults import CallFaults
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.features.diagnostics.node_metrics import metrics_of
@@ -157,6 +158,7 @@ def build_features(
 
     RefusedLogins(registry, issuers)
     missing = MissingServices(node, registry.unfiltered, traffic)
+    faults = CallFaults(node, reachability, traffic)
     registry.metrics.add(Monitor(node, missing, traffic, survey).agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(
@@ -179,7 +181,7 @@ def build_features(
         overdue=overdue,
         load_rounds=load_rounds,
         diagnostics=Diagnostics(
-            registry, NodeReports(node, peers, backup_schedule), traffic, survey, missing
+            registry, NodeReports(node, peers, backup_schedule), traffic, survey, missing, faults
         ),
         keys=KeyOperations(registry),
         overrides=OverrideOperations(registry),

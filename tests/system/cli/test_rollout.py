@@ -104,9 +104,9 @@ def test_describe_gives_the_reason_for_each_share(
     shown = " ".join(cli.show("describe", name, server=server).out.split())
     versions = cli.run("describe", name, server=server).json["versions"]
 
-    assert "1: accepted, 3 healthy, 95% of the calls. The accepted versions share" in shown
-    assert "2: rejected, 1 healthy, 0% of the calls. A rejected version gets calls only" in shown
-    assert "3: canary, 1 healthy, 5% of the calls. Step 1 of its rollout allows 5%." in shown
+    assert "1: accepted, 3 usable, 95% of the calls. The accepted versions share" in shown
+    assert "2: rejected, 1 usable, 0% of the calls. A rejected version gets calls only" in shown
+    assert "3: canary, 1 usable, 5% of the calls. Step 1 of its rollout allows 5%." in shown
     assert [each["verdict"] for each in versions] == ["accepted", "rejected", "canary"]
 
 

@@ -158,7 +158,7 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
         tally.add("fine", "fine-1", "", "", 10**6, 100)
         traffic.report("", *tally.take_reports("provider", "", 1))
         tally.add("page", "page-1", "", "500", None, 25)
-        tally.add("fine", "fine-1", "", "404", 10**6, 100)
+        tally.add("fine", "fine-1", "", "404", 10**6, 50)
         tally.calls["ratings", "no_instance"] += 100
         traffic.report("", *tally.take_reports("envoy", "edge", 1))
         # Stop the clock after the slot is complete, so that the figures never expire.
@@ -169,15 +169,19 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
             page.set_viewport_size({"width": 1400, "height": 900})
             page.goto(url)
             for name, tone, text in (
-                ("page", "bad", "envoy, provider, 75% unaccounted.*mostly exception"),
+                ("page", "bad", "calls fail exceptions"),
                 ("ratings", "bad", "calls find no instance"),
-                ("fine", "good", "envoy, provider, 0% unaccounted"),
-                ("silent", "soft unmeasured", "not measured"),
+                ("fine", "good", "1 / 1"),
+                ("silent", "soft unmeasured", "no reports"),
             ):
                 row = page.locator(".services tbody tr", has_text=name)
                 expect(row).to_contain_text(re.compile(text))
                 expect(row.locator(".dot")).to_have_class(f"dot {tone}")
             expect(page.locator("main [data-kind=CallsFailing]")).to_contain_text("its providers")
+            expect(page.get_by_role("link", name="Open page")).to_have_count(1)
+            expect(page.locator("#alarm")).to_be_empty()
+            page.set_viewport_size({"width": 390, "height": 660})
+            expect(page.locator(".services tbody tr").last).to_be_in_viewport()
             assert faults_of(page) == []
             page.goto(f"{url}#/service?service=page")
             expect(page.locator("main")).to_contain_text(

@@ -99,8 +99,11 @@ def test_failure_turns_every_signal_red_until_it_is_repaired(
     poll_until(alerts_are(lab, incidental | SIDE_EFFECTS.get(kind, set()), kind))
     page.set_extra_http_headers(lab.headers)
     page.goto(f"http://{node.http}/")
-    expect(shown).to_have_class("verdict warn" if severity == "warning" else "verdict bad")
-    expect(page.locator("#alarm strong")).to_have_count(int(severity != "warning"))
+    if severity == "warning" or kind in {*WITH_OWN_METRIC, "LoginFailing"}:
+        expect(shown).to_have_class("verdict warn" if severity == "warning" else "verdict bad")
+        expect(page.locator("#alarm")).to_be_empty()
+    else:
+        expect(page.locator("#alarm strong")).to_have_count(1)
     page.goto("about:blank")
 
     assert next(steps, None) is None

@@ -15,6 +15,7 @@ problems that they derive from the catalog.
 
 import asyncio
 import logging
+import shlex
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -24,8 +25,9 @@ from typing import Any, Final, TypeVarTuple
 import msgspec
 
 from waypost._log_limit import LogLimit
-from waypost._protocol.problems import NodeProblem
+from waypost._protocol.problems import NodeProblem, Severity
 from waypost.errors import WaypostError
+from waypost.model import namespace_of
 
 log = logging.getLogger("waypost.server")
 
@@ -72,8 +74,8 @@ class Problems:
         self._private: list[Source] = []
         self._filtered: list[FilteredSource] = []
         self._log_at_ns = now_ns + STARTING_NS
-        self._seen: set[tuple[str, str]] = set()
-        self._logged: dict[tuple[str, str], NodeProblem] = {}
+        self._seen: set[tuple[str, str, str]] = set()
+        self._logged: dict[tuple[str, str, str], NodeProblem] = {}
         self._recent: deque[tuple[int, bool, NodeProblem]] = deque(maxlen=RECENT_MAX)
 
     def add(self, source: Source, *, is_private: bool = False) -> None:
@@ -164,16 +166,18 @@ class Problems:
         if now_ns < self._log_at_ns:
             return
         self._log_at_ns = now_ns + LOG_EVERY_NS
-        current = {(each.kind, each.subject): each for each in reversed(self.current())}
+        current = {(e.kind, e.subject, e.service): e for e in reversed(self.current())}
         for key, problem in current.items():
             if key in self._seen and key not in self._logged:
                 self._logged[key] = problem
                 self._recent.append((now_ns, False, problem))
-                log.warning("%s: %s", problem.kind, problem.message)
+                step = problem.command and f" Run: {problem.command}"
+                log.warning("%s: %s%s", problem.kind, problem.message, step)
         for key in self._logged.keys() - current.keys() - self._seen:
             problem = self._logged.pop(key)
             self._recent.append((now_ns, True, problem))
-            log.warning("Resolved %s%s.", problem.kind, problem.subject and f": {problem.subject}")
+            subject = problem.service or problem.subject
+            log.warning("Resolved %s%s.", problem.kind, subject and f": {subject}")
         self._seen = set(current)
 
 
@@ -187,6 +191,26 @@ def listed(names: Sequence[str]) -> str:
     """Join the first few names for a message, and count the others."""
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
     return ", ".join(names[:NAMES_MAX]) + more
+
+
+def per_service(
+    kind: str, severity: Severity, subject: str, message: str, notes: dict[str, str]
+) -> Iterable[NodeProblem]:
+    """Yield a problem for each of the first few services, and one for all the others.
+
+    In ``message``, ``{0}`` stands for a service with its note, and ``{1}`` for its name in a
+    command. The problem for the others has only the first sentence.
+    """
+    names = sorted(notes)
+    for name in names[:NAMES_MAX]:
+        # Without the slash, the command would look in the reader's default namespace.
+        argument = shlex.quote(name if namespace_of(name) else f"/{name}")
+        text = message.format(f"{name} {notes[name]}".strip(), argument)
+        yield NodeProblem(kind, severity, text, subject, name, f"waypost describe {argument}")
+    if others := names[NAMES_MAX:]:
+        text = message.partition(".")[0].format(listed(others)) + "."
+        command = "waypost list services --namespace /"
+        yield NodeProblem(kind, severity, text, subject, command=command)
 
 
 def _collect(sources: Iterable[Source]) -> list[NodeProblem]:

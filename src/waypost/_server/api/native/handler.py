@@ -679,7 +679,9 @@ class RequestHandler:
         instance = self._reads.record(service, verify.id).instance
         reachability, account = self._features.reachability, self.session.account
         reachability.require_room(account)  # A refusal needs no task.
-        test = partial(reachability.test, instance.host, instance.port)
+        test = partial(
+            reachability.test_instance, (service, verify.id), instance.host, instance.port
+        )
         self._respond_later(frame_id, wire.VERIFIED, partial(test, self._client_address, account))
 
     @property

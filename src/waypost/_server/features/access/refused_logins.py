@@ -120,14 +120,15 @@ class RefusedLogins:
 
 def _describe(locked_out: list[str], refused: list[str]) -> list[NodeProblem]:
     problems: list[NodeProblem] = []
-    fix = "Repair the issuer of a workload, or give the client a token from 'waypost rotate NAME'."
+    fix = "Repair the issuer of a workload, or give the client a token from 'waypost rotate {}'."
     if locked_out:
-        message = f"The tokens or JWTs of {listed(sorted(locked_out))} have expired. {fix}"
+        names = sorted(locked_out)
+        message = f"The tokens or JWTs of {listed(names)} have expired. {fix.format(names[0])}"
         problems.append(NodeProblem("LoginFailing", "error", message, "expired identities"))
     if refused:
         message = (
             f"Some clients of {listed(sorted(refused))} present an expired token or JWT, although "
-            f"the identity still has a valid token. {fix}"
+            f"the identity still has a valid token. {fix.format(min(refused))}"
         )
         problems.append(NodeProblem("LoginFailing", "warning", message, "expired credentials"))
     return problems

@@ -27,7 +27,7 @@ from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
 from waypost._server.transport.dialer import Dialer, NotDialled
-from waypost.model import Instance, InstanceKey
+from waypost.model import NO_PORT, Instance, InstanceKey
 
 log = logging.getLogger("waypost.health_checks")
 
@@ -60,6 +60,25 @@ class Reachability:
         self._slots = Slots(SharedLimit(_DIALS_AT_ONCE_MAX))
         self._second_ends_s = 0.0
         self._this_second = SharedLimit(TESTS_PER_S_MAX)
+        self.failed: dict[InstanceKey, tuple[str, int, str, str]] = {}
+        """The arguments of each instance's failed test, the least recently tested first."""
+
+    async def test_instance(
+        self, key: InstanceKey, host: str, port: int, seen_as: str, account: str
+    ) -> Verified:
+        """Run ``test``, and retain a failure in ``failed``."""
+        result = await self.test(host, port, seen_as, account)
+        self.failed.pop(key, None)
+        if not result.reachable and port != NO_PORT and len(self.failed) < _RETAINED_MAX:
+            self.failed[key] = host, port, seen_as, account
+        return result
+
+    async def repeat(self, key: InstanceKey) -> None:
+        """Repeat a failed test, and forget the failure if the port is now open."""
+        if test := self.failed.pop(key, None):
+            self.failed[key] = test
+            if await self.port_state(*test) == "open":
+                self.failed.pop(key, None)
 
     async def test(self, host: str, port: int, seen_as: str, account: str = "") -> Verified:
         """Try to connect to ``host:port`` on behalf of the client at ``seen_as``.
@@ -197,7 +216,9 @@ class BackgroundTests:
 
     async def _perform(self, test: _Test) -> None:
         with contextlib.suppress(NotDialled):
-            result = await self._reachability.test(test.host, test.port, test.seen_as, test.account)
+            result = await self._reachability.test_instance(
+                test.key, test.host, test.port, test.seen_as, test.account
+            )
             test.failure = result.why
         if test.failure:
             log.info("The address of %s/%s failed its test. %s", *test.key, test.failure)

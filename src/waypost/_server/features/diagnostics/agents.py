@@ -1,5 +1,6 @@
 """List the machines that run ``waypost agent``, and report those whose agent is down."""
 
+import shlex
 from collections.abc import Iterator
 from typing import Final
 
@@ -87,7 +88,7 @@ class AgentSurvey:
             message = (
                 f"The agent of {listed(self._gone)} was stopped, or has been down for more than "
                 f"{SILENT_MS // 60_000} minutes. Start it, or remove a retired machine with "
-                "'waypost deregister --machine'."
+                f"'waypost deregister --machine {shlex.quote(self._gone[0])}'."
             )
             yield NodeProblem("AgentDown", "warning", message, "gone agents")
 

@@ -10,11 +10,13 @@ from itertools import islice, repeat
 from statistics import median
 from typing import Final, Literal
 
+from msgspec.structs import replace
+
 from waypost._protocol.diagnostics import Cause
 from waypost._protocol.health_checks import MAINTENANCES
 from waypost._protocol.identities import ANYONE
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.traffic import sources_text
+from waypost._protocol.statuses import CONNECT, NO_INSTANCE
 from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
@@ -23,7 +25,7 @@ from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
-from waypost._server.runtime.problems import NAMES_MAX, Shows, listed
+from waypost._server.runtime.problems import Shows, per_service
 from waypost._server.runtime.scheduler import scheduler
 from waypost._server.transport.fd_limits import files_max
 from waypost.model import (
@@ -68,37 +70,32 @@ _State = Literal["lost", "suspect", "out of use", "too few", "partly silent"]
 """The reason why a service has no healthy instance, or not enough of them."""
 _MESSAGES: Final[dict[_State | Cause, str]] = {
     "crashed": (
-        "There is no instance of {}, because the last one has crashed or expired. Run "
-        "'waypost describe NAME' to see why, or 'waypost deregister NAME' if it is retired."
+        "There is no instance of {0}, because the last one has crashed or expired. Start one, or "
+        "run 'waypost deregister {1}' if the service is retired."
     ),
     "declared": (
-        "There is no instance of {}, which the configuration declares. Start an instance, or "
-        "remove the declaration with 'waypost apply --prune'."
+        "There is no instance of {0}, which the configuration declares. Start an instance, or "
+        "remove the declaration."
     ),
     "called": (
-        "There is no instance of {}, which clients are calling. Start an instance, or run "
-        "'waypost describe NAME' to find the callers."
+        "There is no instance of {0}, which clients are calling. Start an instance, or correct the "
+        "name in the callers."
     ),
     "lost": (
-        "There is no usable instance of {}, because the instances have expired or are critical. "
-        "Run 'waypost history NAME' and 'waypost list checks NAME' to see why."
+        "There is no usable instance of {0}, because the instances have expired or are critical."
     ),
-    "suspect": (
-        "Only suspect instances of {} are left, which consumers still call. Run "
-        "'waypost history NAME' to see why the registry does not hear from them."
-    ),
+    "suspect": "Only suspect instances of {0} are left, which consumers still call.",
     "out of use": (
-        "There is no usable instance of {}, because the instances are starting or were taken out "
-        "of use. If that was not intended, run 'waypost history NAME' to see the changes."
+        "There is no usable instance of {0}, because the instances are starting or were taken out "
+        "of use."
     ),
-    "too few": (
-        "There are fewer usable instances of {} than the configuration declares. Start more, or "
-        "run 'waypost describe NAME' to see why."
-    ),
-    "partly silent": (
-        "Most instances of {}, or of its main version, are suspect. Run 'waypost describe NAME' "
-        "to see why the registry does not hear from them."
-    ),
+    "too few": "There are fewer usable instances of {0} than the configuration declares.",
+    "partly silent": "Most instances of {0}, or of its main version, are suspect.",
+}
+_CALL_ERRORS: Final = {
+    "": "",
+    CONNECT: " The callers cannot connect.",
+    NO_INSTANCE: " The callers find no instance.",
 }
 _DEGRADED: Final = ("too few", "partly silent")
 _ERRORS: Final = ("crashed", "declared", "lost", "suspect")
@@ -161,11 +158,9 @@ class Monitor:
     def _check_leases(self) -> Iterator[NodeProblem]:
         count = self._expired.update(self._node.clock())
         if count > max(EXPIRED_MIN, self._node.catalog.services.instance_count // EXPIRED_SHARE):
-            message = (
-                f"{count} instances were evicted in 15 minutes. Run 'waypost history --since 15m' "
-                "to see which providers are affected."
-            )
-            yield NodeProblem("LeasesExpiring", "warning", message)
+            message = f"{count} instances were evicted in 15 minutes."
+            command = "waypost history --since 15m --namespace /"
+            yield NodeProblem("LeasesExpiring", "warning", message, command=command)
 
     def _check_disk(self) -> Iterator[NodeProblem]:
         syncs = self._node.engine.trace.recent_syncs_s(WINDOW_NS / 1e9)
@@ -181,10 +176,10 @@ class Monitor:
             return
         states: dict[ServiceName, _State | Cause] = {**self._down, **self._missing.causes()}
         for state, message in _MESSAGES.items():
-            if names := sorted(name for name in states if states[name] == state and shows(name)):
-                kind = "ServiceDegraded" if state in _DEGRADED else "ServiceDown"
-                severity: Severity = "error" if state in _ERRORS else "warning"
-                yield NodeProblem(kind, severity, message.format(listed(names)), state)
+            names = {name: "" for name in states if states[name] == state and shows(name)}
+            kind = "ServiceDegraded" if state in _DEGRADED else "ServiceDown"
+            severity: Severity = "error" if state in _ERRORS else "warning"
+            yield from per_service(kind, severity, state, message, names)
 
     def _note_evictions(self, _: Revision, applied: Applied) -> None:
         for record in applied.crashed:
@@ -192,20 +187,16 @@ class Monitor:
                 self._evicted_from.add(record.instance.service)
 
     def _check_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
-        failing, names = self._traffic.call_health.failing, list[str]()
-        for service in filter(shows, failing):
-            notes = [f"from {failing[service] or ANYONE}"] if with_private else []
-            # Only the first names are printed, and a summary takes time.
-            if len(names) < NAMES_MAX and (now := self._traffic.store.summary(service)):
-                notes += [f"mostly {now.main_error}"] if now.main_error else []
-                notes.append(f"sources: {sources_text(now.sources, now.unaccounted)}")
-            names.append(f"{service} ({'; '.join(notes)})" if notes else service)
-        if names:
-            message = (
-                f"The calls to {listed(names)} fail. Run 'waypost describe NAME' and "
-                "'waypost history NAME' to see why."
-            )
-            yield NodeProblem("CallsFailing", "error", message)
+        notes = {
+            service: f"(reported by {identity or ANYONE})" if with_private else ""
+            for service, identity in self._traffic.call_health.failing.items()
+            if shows(service)
+        }
+        for problem in per_service("CallsFailing", "error", "", "The calls to {0} fail.", notes):
+            now = self._traffic.store.summary(problem.service)
+            status = now.main_error if now else ""
+            cause = _CALL_ERRORS.get(status, f" The most frequent error is {status}.")
+            yield replace(problem, message=problem.message + cause)
 
     def _begin_survey(self) -> None:
         if self._survey_at_ns is not None and self._node.clock() >= self._survey_at_ns:

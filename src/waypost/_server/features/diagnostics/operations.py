@@ -26,6 +26,7 @@ from waypost._protocol.routing import split_of
 from waypost._server.catalog.permissions import may_request
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.agents import AgentHealth, agents_of
+from waypost._server.features.diagnostics.call_faults import CallFaults
 from waypost._server.features.diagnostics.failures import FAILING, explain, failures_of
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.node_metrics import metrics_of_services
@@ -51,7 +52,7 @@ from waypost._server.registry.consumers import Dependency, SampledCall
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost.model import Query, Revision, is_lane, namespace_of
+from waypost.model import Query, Revision, is_lane, lane_name, namespace_of
 
 _SILENT_MS: Final = 1_000
 """The time without contact after which a member is reported as "away".
@@ -114,8 +115,9 @@ class Diagnostics:
         traffic: Traffic,
         rollouts: RolloutSurvey,
         missing: MissingServices,
+        faults: CallFaults,
     ) -> None:
-        self._missing = missing
+        self._missing, self._faults = missing, faults
         self._registry = registry
         self._node = registry.node
         self._reports = reports
@@ -182,11 +184,17 @@ class Diagnostics:
         """
         reports = await self._reports.gather("state")
         catalog = self._registry.visible().catalog
-        known = self._known_names() if limit else []
-        names = [each for each in known if name.lower() in each and _is_in(namespace, each)]
+        names, namespaces = list[str](), set[str]()
+        async for known in cooperatively(self._known_names() if limit else []):
+            namespaces.add(namespace_of(known) or NO_NAMESPACE)
+            if name.lower() in known and _is_in(namespace, known):
+                names.append(known)
         services = await self.worst_first(names, query, order) if limit else []
-        down = sum(each.state == "down" for each in services)
-        degraded = sum(each.state == "degraded" for each in services)
+        states, without_reports, with_bad_calls = Counter[str](), 0, 0
+        async for health in cooperatively(services):
+            states[health.state] += 1
+            without_reports += health.traffic is None
+            with_bad_calls += has_bad_calls(health)
         principal = PRINCIPAL.get()
         may_see = (
             principal is None
@@ -202,24 +210,19 @@ class Diagnostics:
             async for each in cooperatively(listed)
             if (rule := catalog.routing(each.service)) and (rule.shares or rule.rollout)
         }
-        without_reports = sum(each.traffic is None for each in services)
-        is_reported = without_reports < len(services)
-        with_bad_calls = sum(map(has_bad_calls, services)) if is_reported else None
         return Overview(
             status,
             members,
             quorum,
-            down,
-            degraded,
+            states["down"],
+            states["degraded"],
             len(services),
             listed,
             failures,
             splits,
-            with_bad_calls,
+            with_bad_calls if without_reports < len(services) else None,
             without_reports,
-            namespaces=sorted({namespace_of(each) or NO_NAMESPACE for each in known})[
-                :_NAMESPACES_MAX
-            ],
+            sorted(namespaces)[:_NAMESPACES_MAX],
         )
 
     async def _with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
@@ -264,9 +267,14 @@ class Diagnostics:
         return sorted(filter(self._registry.visible().catalog.shows, names))
 
     async def expected(self) -> list[ServiceHealth]:
-        """Return the state of the services that are declared, or are down without instances."""
+        """Return the services and lanes whose state does not follow from their instances alone."""
         self._require("")
-        return [await self._health(name) async for name in cooperatively(self._expected_names())]
+        expected, shows = set(self._expected_names()), self._registry.visible().catalog.shows
+        return [
+            health
+            async for name in cooperatively(sorted(expected | self._faults.candidates()))
+            if shows(name) and ((health := await self._health(name)).cause or name in expected)
+        ]
 
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""
@@ -283,9 +291,23 @@ class Diagnostics:
             self._node.problems.of_service(service, with_private=may_inspect),
             may_inspect,
             await self._rollouts.versions(service),
+            {
+                lane: own.why
+                async for lane in cooperatively(health.lanes)
+                if (own := await self._health(lane_name(service, lane))).cause
+            },
         )
 
     async def _health(self, name: str) -> ServiceHealth:
+        """Return the state that every display shows for a service."""
+        health = await self._health_of_instances(name)
+        if health.pickable and (fault := self._faults.fault_of(name, health.pickable)):
+            cause, why = fault
+            why = f"{why} {health.why}".strip()
+            return msgspec.structs.replace(health, state="degraded", cause=cause, why=why)
+        return health
+
+    async def _health_of_instances(self, name: str) -> ServiceHealth:
         health, catalog = await self._node.observers.responses.health(name), self._node.catalog
         declared, lanes = catalog.declarations.services.get(name), catalog.lanes(name)
         if 0 < health.pickable == health.instances and not (declared or lanes):
@@ -321,7 +343,7 @@ class Diagnostics:
         self._query = query
         self._matches.clear()
         self._matches.update(known)
-        return [name for name in names if known[name][1]]
+        return [name async for name in cooperatively(names) if known[name][1]]
 
     def _members(self, reports: list[NodeReport]) -> list[MemberHealth]:
         node, by_name = self._node, {report.name: report for report in reports}

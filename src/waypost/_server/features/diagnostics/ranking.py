@@ -10,8 +10,9 @@ ERROR_RATE_SEVERE: Final = 0.05
 
 
 def has_bad_calls(service: ServiceHealth) -> bool:
-    """Return True if the calls to a service often fail, or hang."""
-    return service.traffic is not None and service.traffic.has_bad_calls
+    """Return True if the calls to a service often fail, hang, or are all rejected."""
+    traffic = service.traffic
+    return traffic is not None and (traffic.has_bad_calls or service.cause == "rejecting")
 
 
 def _is_severe(service: ServiceHealth) -> bool:
@@ -28,7 +29,7 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     return (
         service.pickable > 0 or service.state == "absent",
         service.cause == "called",  # Any client can invent such a name.
-        not _is_severe(service),
+        not (service.cause or _is_severe(service)),
         not has_bad_calls(service),
         service.state == "absent",
         service.pickable / max(service.instances, service.min_instances or 0, 1),

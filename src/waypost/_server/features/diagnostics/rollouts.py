@@ -18,7 +18,7 @@ from waypost._server.features.traffic.rollouts.verdicts import versions_of
 from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
-from waypost._server.runtime.problems import Shows, listed
+from waypost._server.runtime.problems import Shows, per_service
 from waypost.model import ServiceName
 
 RECENT_MS: Final = 900_000
@@ -79,12 +79,8 @@ class RolloutSurvey:
         found = self._problems
         visible = sorted(filter(shows, found))
         for kind, message in _MESSAGES.items():
-            if names := [name for name in visible if kind in found[name]]:
-                subjects = listed([f"{name} {found[name][kind]}".strip() for name in names])
-                fix = (
-                    f"Run 'waypost describe {names[0] if len(names) == 1 else 'NAME'}' to see why."
-                )
-                yield NodeProblem(kind, "warning", f"{message.format(subjects)} {fix}")
+            versions = {name: found[name][kind] for name in visible if kind in found[name]}
+            yield from per_service(kind, "warning", "", message, versions)
 
     async def metrics(self, shows: Shows) -> list[Metric]:
         """Return the metrics of the services that the reader may see."""

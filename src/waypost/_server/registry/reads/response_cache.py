@@ -105,12 +105,14 @@ class ResponseCache:
         if (cached := self._healths.get(service)) is not None:
             return cached
         rows, revision = self._catalog.rows(service), self._catalog.service_revision(service)
-        pickable, counts = 0, Counter[str]()
+        pickable, counts, versions = 0, Counter[str](), Counter[str]()
         async for batch in cooperatively(batches(rows)):
             records = list(map(unpack, batch))
             pickable += sum(map(is_pickable, records))
             counts.update("suspect" if each.suspect else each.health for each in records)
-        health = ServiceHealth(service, len(rows), pickable, dict(counts))
+            versions.update(each.instance.version for each in records)
+        common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
+        health = ServiceHealth(service, len(rows), pickable, dict(counts), versions=common)
         if rows and self._catalog.service_revision(service) == revision:
             self._healths[service] = health
         return health

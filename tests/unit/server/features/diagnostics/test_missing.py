@@ -108,7 +108,7 @@ async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() 
             await dns.query("db.service.consul")
             await server.request("/v1/health/service/cache")
 
-        await wait_until(lambda: "cache, db," in problems(server).get("called", ""))
+        await wait_until(lambda: "of db," in problems(server).get("called", ""))
         assert await states(server) == {"cache": "down", "db": "down"}
         assert (await server.features.diagnostics.details("db")).called_by == "dns"
 

@@ -102,10 +102,9 @@ async def test_node_reports_a_rejected_version_until_it_is_promoted() -> None:
         await write_rule(server, "web", rejecting_rule("2"))
 
         assert await versions() == [("1", "accepted", 1, 100), ("2", "rejected", 3, 0)]
-        fix = "Run 'waypost describe web' to see why."
         assert set(await wait_until(problems)) == {
-            f"The rollout of web 2 was rolled back. {fix}",
-            f"Most healthy instances of web get no calls because of their version. {fix}",
+            "The rollout of web 2 was rolled back.",
+            "Most healthy instances of web get no calls because of their version.",
         }
         await client.promote_rollout("web")
         await wait_until(lambda: not problems(), "the problems have ended")

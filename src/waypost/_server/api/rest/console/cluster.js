@@ -20,7 +20,7 @@ export async function show({ offset }, overview) {
       h("h1", title()),
       status.engine !== "etcd" && h("a", { href: link("consensus") }, t("How elections and writes work", "选举与写入的原理")),
     ),
-    problemList(problemsOf(report, status)),
+    problemList(problemsOf(report, status), status),
     h("div.tiles", writeTiles(overview), versionTile(status), backupTile(report), agentTile(report)),
     card(t("Nodes", "节点"), nodeTable(report, status), session.isDemo && consensus.killing(report.members)),
     Boolean(status.sites) && sitesCard(status.sites),

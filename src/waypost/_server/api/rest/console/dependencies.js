@@ -14,7 +14,7 @@ import {
   trafficTone,
 } from "./figures.js";
 import { drawGraph } from "./graph.js";
-import { card, field, paged, serviceLink, serviceTone, table, toneOf } from "./parts.js";
+import { card, causeText, field, paged, serviceLink, serviceTone, table, toneOf } from "./parts.js";
 import { t } from "./words.js";
 
 const DRAWN_MAX = 48; // With more edges, a reader can no longer follow a single one.
@@ -110,7 +110,8 @@ function caption(focus, isExact, drawn, around, all) {
   ];
 }
 
-function noteOf({ pickable, instances, traffic }) {
+function noteOf({ pickable, instances, traffic, cause }) {
+  if (["unreachable", "rejecting"].includes(cause)) return causeText({ cause });
   if (!pickable || !trafficTone(traffic)) return `${pickable} / ${instances} ${t("usable", "可用")}`;
   if (errorTone(traffic)) return `${percentText(traffic.error_rate)} ${t("errors", "错误")}`;
   return overdueText(traffic);

@@ -14,7 +14,7 @@ import * as instance from "./instance.js";
 import * as keys from "./keys.js";
 import { account, logIn } from "./login.js";
 import * as overviewView from "./overview.js";
-import { button } from "./parts.js";
+import { button, registryFault } from "./parts.js";
 import * as service from "./service.js";
 import * as site from "./site.js";
 import { t, timeText } from "./words.js";
@@ -66,9 +66,7 @@ function banner() {
     ];
   }
   if (status.unready_reason) return [refused, status.unready_reason];
-  const failure = status.problems.find((each) => each.severity !== "warning");
-  if (failure?.kind === "CallsFailing") return [t("Calls are failing", "调用正在失败"), failure.message];
-  if (failure?.kind === "ServiceDown") return [t("A service is down", "有服务不可用"), failure.message];
+  const failure = registryFault(status);
   if (failure) return [t("The registry has a problem", "注册中心出现故障"), failure.message];
   return staleView ? [t("This page is out of date", "此页面已过时"), `${retrying(drawnMs)} (${staleView.message})`] : [];
 }

@@ -3,11 +3,12 @@
 import { get, link, namespace, session } from "./api.js";
 import { writeTiles } from "./cluster.js";
 import { h } from "./dom.js";
-import { coverageText, errorTone, figureCells, figureHeadings, sourcesText, sparkline, statusesOf } from "./figures.js";
+import { errorTone, figureCells, figureHeadings, sparkline, statusesOf } from "./figures.js";
 import { changeTable, eventsOf } from "./history.js";
 import {
   badge,
   card,
+  causeText,
   conditions,
   field,
   filters,
@@ -16,7 +17,6 @@ import {
   pager,
   problemList,
   serviceTone,
-  shortageText,
   table,
   tile,
   toneOf,
@@ -41,13 +41,13 @@ export async function show(place) {
     { text: t("Health", "健康状态"), kind: "number", order: "" },
     ...figureHeadings(true),
     { text: t("Req/s, last 5 min", "最近 5 分钟请求量"), kind: "optional.narrow.trend" },
-    { text: t("Sources", "数据来源"), kind: "optional.sources" },
-    { text: t("Notes", "备注"), kind: "optional.notes" },
+    { text: t("Versions", "版本"), kind: "optional.versions" },
+    { text: t("Notes", "备注"), kind: "notes" },
   ];
   return [
     h("h1.unseen", title()),
     session.isDemo && welcome(),
-    problemList(now.status.problems),
+    problemList(now.status.problems, now.status),
     h("div.tiles.brief", tiles(now), writeTiles(now)),
     h(
       "section.services",
@@ -96,7 +96,7 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
   tile(
     t("Services degraded", "部分可用的服务"),
     degraded,
-    t("lack some usable instances", "可用实例不足"),
+    t("lack instances, or fail their calls", "实例不足或调用失败"),
     degraded ? "warn" : "good",
   ),
   tile(
@@ -110,7 +110,7 @@ const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) =>
 ];
 
 function serviceRow(health, { failures, splits }) {
-  const { service, pickable, instances, traffic, lanes } = health;
+  const { service, pickable, instances, traffic, lanes, versions } = health;
   const own = (byService) => Object.hasOwn(byService, service) && byService[service];
   const noFigures = t("no reports", "没有上报");
   const countTone = toneOf({ ...health, traffic: null });
@@ -127,22 +127,37 @@ function serviceRow(health, { failures, splits }) {
     ),
     ...figureCells(traffic),
     traffic ? sparkline(traffic.sparkline) : h("span.soft", noFigures),
-    traffic ? h("span.soft", { title: coverageText(traffic) }, sourcesText(traffic)) : h("span.soft", t("not measured", "未测量")),
-    [shortageNote(health), errorNote(traffic), own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
+    versionList(versions),
+    [causeNote(health), errorNote(health), own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
   ];
 }
 
 const laneCount = (count) => h("span.badge.lane", t(count > 1 ? `${count} lanes` : "1 lane", `${count} 条泳道`));
 
-function shortageNote(health) {
-  const text = shortageText(health);
-  return text && h("span", { title: text }, badge(health.state), `${text} `);
+function versionList(versions) {
+  const counts = Object.entries(versions).sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
+  const text = counts.map(([name, count]) => (name || "–") + (counts.length > 1 ? ` (${count})` : "")).join(", ");
+  return h("span", { title: text }, text);
 }
 
-function errorNote(traffic) {
-  const [status] = (traffic && errorTone(traffic) && statusesOf(traffic)[0]) || [];
-  if (status === "no_instance") return h(`span.${errorTone(traffic)}`, t("calls find no instance ", "调用找不到实例 "));
-  return status && h(`span.${errorTone(traffic)}`, t(`mostly ${status} `, `主要是 ${status} `));
+function causeNote(health) {
+  const text = causeText(health);
+  return text && h("span", { title: health.why }, badge(health.state), `${text} `);
+}
+
+function errorNote({ traffic, cause }) {
+  const tone = cause === "rejecting" ? "bad" : traffic && cause !== "unreachable" && errorTone(traffic);
+  const [status] = (traffic && tone && statusesOf(traffic)[0]) || [];
+  const text = {
+    no_instance: t("calls find no instance", "调用找不到实例"),
+    connect: t("cannot connect", "无法连接"),
+    reset: t("connections break", "连接中断"),
+    timeout: t("calls time out", "调用超时"),
+    canceled: t("callers stop waiting", "调用方放弃等待"),
+    exception: t("exceptions", "抛出异常"),
+    unknown: t("unknown errors", "未知错误"),
+  }[status];
+  return status && h(`span.${tone}`, text ?? t(`status ${status}`, `状态 ${status}`), " ");
 }
 
 function splitNote(split) {

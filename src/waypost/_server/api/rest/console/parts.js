@@ -25,13 +25,16 @@ export function reasonOf({ silence, heard_ms, why }) {
   return [t(`${cause}, silent since ${since}`, `${cause}，自 ${since} 起失联`), why].filter(Boolean).join("; ");
 }
 // Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
-export function toneOf({ state, pickable, min_instances, by_health: counts, traffic }) {
+export function toneOf({ state, cause, pickable, min_instances, by_health: counts, traffic }) {
   if (state === "absent") return "soft";
   const hasFault = counts.critical || counts.suspect || counts.warning || pickable < min_instances;
-  return !pickable ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
+  return !pickable || cause ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
 }
-/** Returns the reason why a service lacks instances, or "" if it has enough. */
-export function shortageText({ cause, pickable, min_instances: minimum }) {
+/** Returns the reason why a service lacks instances or serves no calls, or "". */
+export function causeText({ cause, pickable, min_instances: minimum }) {
+  if (cause === "unreachable") return t("cannot connect", "无法连接");
+  if (cause === "rejecting") return t("rejects every call", "拒绝所有调用");
+  if (cause === "failing") return t("calls fail", "调用失败");
   if (cause === "crashed") return t("The last instance crashed.", "最后一个实例已崩溃。");
   if (cause === "called") return t("Called, but no instances.", "仍有调用，但没有任何实例。");
   if (cause === "declared") return t("Declared, but no instances.", "已声明，但没有任何实例。");
@@ -134,19 +137,29 @@ export function cursorPager(name, cursor, next, [back, forward] = [t("Previous",
   );
 }
 
-export const problemList = (problems) =>
-  problems.length > 0 &&
-  h(
-    "div.problems",
-    problems.map(({ kind, severity, message, nodes }) =>
-      h(
-        `p.verdict.${severity === "warning" ? "warn" : "bad"}`,
-        { "data-kind": kind },
-        message,
-        nodes && h("span.soft", t(` Reported by ${nodes.join(", ")}.`, ` 由 ${nodes.join("、")} 报告。`)),
-      ),
-    ),
-  );
+// These errors are about the registry's clients, so they do not concern every reader.
+const OF_CLIENTS = ["ServiceDown", "CallsFailing", "AgentDown", "LoginFailing"];
+/** Returns the problem that the banner shows, if there is one. */
+export const registryFault = ({ problems }) =>
+  problems.find(({ kind, severity }) => severity !== "warning" && !OF_CLIENTS.includes(kind));
+
+/** Lists problems, except the one that the banner shows for `status`. */
+export function problemList(problems, status) {
+  const inBanner = registryFault(status);
+  const line = ({ kind, severity, message, service, command, nodes }) =>
+    h(
+      `p.verdict.${severity === "warning" ? "warn" : "bad"}`,
+      { "data-kind": kind },
+      message,
+      " ",
+      service
+        ? service !== place().service && h("a", { href: link("service", { service }) }, t(`Open ${service}`, `查看 ${service}`))
+        : command && h("code", command),
+      nodes && h("span.soft", t(` Reported by ${nodes.join(", ")}.`, ` 由 ${nodes.join("、")} 报告。`)),
+    );
+  const listed = problems.filter(({ kind, subject }) => kind !== inBanner?.kind || subject !== inBanner.subject);
+  return listed.length > 0 && h("div.problems", listed.map(line));
+}
 
 const FIRST_PAGE = { offset: "", before: "", after: "", part: "" };
 

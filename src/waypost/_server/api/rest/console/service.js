@@ -8,13 +8,14 @@ import {
   addressOf,
   badge,
   card,
+  causeText,
   conditions,
   field,
   filters,
   instanceLink,
   paged,
+  problemList,
   reasonOf,
-  shortageText,
   stateBadge,
   stateOf,
   table,
@@ -33,7 +34,7 @@ const inOrder = new Intl.Collator("en", { numeric: true }).compare;
 
 export const title = () => place().service;
 
-export async function show({ service, at, before, minutes = "15", ...others }) {
+export async function show({ service, at, before, minutes = "15", ...others }, { status }) {
   const [path, { health, ...wanted }] = [inPath(service), conditions(others)];
   const isFiltered = at || health !== "any" || Object.values(wanted).some(Boolean);
   const [now, filtered, traffic, releases, split, changes, spillOver] = await Promise.all([
@@ -61,14 +62,16 @@ export async function show({ service, at, before, minutes = "15", ...others }) {
       traffic.versions.length > 0 && h("div.row.filters.range", rangeChoice(minutes)),
     ),
     now.details.declared && declarationLine(now.details.declared),
-    shortage(now.details),
+    explanation(now.details),
+    // The problems of rollouts and splits appear in their cards, whose buttons must not move.
+    !causeText(now.details.health) && problemList(now.details.problems.filter((each) => each.kind.startsWith("Service")), status),
     h("div.tiles", healthTile(now.details.health, traffic.current), trafficTiles(traffic.current)),
     h("div.stack.charted", caveats(traffic), await charts(traffic, releases, Number(minutes), versionTone)),
     spillOver,
     h("div.columns.fitted", splitCard(split, versions), rollout ?? consumers),
     statusCard(traffic), // It comes and goes, so it must not move the buttons of the rollout.
     instanceCard(filtered || now, at ? [] : traffic.instances, versionTone),
-    now.lanes.length > 0 && laneCard(now.lanes),
+    now.lanes.length > 0 && laneCard(now.lanes, new Map(Object.entries(now.details.lane_faults))),
     rollout && consumers,
     card(t("History", "历史"), changes),
   ];
@@ -91,14 +94,14 @@ function declarationLine({ min_instances, source, automatic, rollout }) {
   );
 }
 
-/** Explains why a service has no instances, or fewer than it has declared. */
-function shortage({ health, crashed_id }) {
-  const text = shortageText(health);
+/** Explains why a service lacks instances or serves no calls. */
+function explanation({ health, crashed_id }) {
+  const text = health.pickable && health.cause ? t(health.why, `${causeText(health)}。${health.why}`) : causeText(health);
   const last = crashed_id && [" ", instanceLink({ service: health.service, id: crashed_id })];
   return text && h(`p.verdict.${toneOf(health)}`, badge(health.state), text, last);
 }
 
-function laneCard(lanes) {
+function laneCard(lanes, faults) {
   const [listed, pager] = paged(lanes, "lanes", 10);
   const line = (each) =>
     h(
@@ -113,7 +116,11 @@ function laneCard(lanes) {
     return [
       h("strong", lane),
       h("code", `baggage: waypost-lane=${lane}`),
-      [instances.map(line), more > 0 && h("small", t(`and ${more} more`, `另有 ${more} 个`))],
+      [
+        instances.map(line),
+        more > 0 && h("small", t(`and ${more} more`, `另有 ${more} 个`)),
+        faults.has(lane) && h("p.warn", faults.get(lane)),
+      ],
     ];
   };
   return h(

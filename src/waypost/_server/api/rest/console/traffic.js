@@ -37,13 +37,15 @@ export function trafficTiles(current) {
   const titles = [t("Requests per second", "每秒请求数"), t("Errors", "错误率"), t("Latency (p99)", "延迟（p99）")];
   if (!current) return titles.map((title) => tile(title, "–", t("no reports", "没有上报"), "soft"));
   const { rate, error_rate, errors, requests, p50_ms, p99_ms } = current;
+  const rejected = statusesOf(current).reduce((sum, [status, count]) => sum + (isClientError(status) ? count : 0), 0);
   const latency = (ms) => (ms === null ? "–" : latencyText(ms));
   return [
     tile(titles[0], rateText(rate), t("last 30 s, with retries", "最近 30 秒，含重试")),
     tile(
       titles[1],
       requests ? percentText(error_rate) : "–",
-      t(`${errors} of ${requests} attempts`, `${requests} 次中 ${errors} 次`),
+      t(`${errors} of ${requests} attempts`, `${requests} 次中 ${errors} 次`) +
+        (rejected ? t(`, and ${rejected} rejected`, `，另有 ${rejected} 次被拒绝`) : ""),
       errorTone(current),
     ),
     hangTone(current)

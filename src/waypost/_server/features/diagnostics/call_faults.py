@@ -1,0 +1,115 @@
+"""Find the services that serve no calls, although their instances are usable.
+
+The result is only displayed. It never decides who gets calls, because a firewall may block only the
+registry, and a caller may be the one that is wrong.
+
+A node repeats the address tests that failed at registration, and sends the results to its peers.
+"""
+
+import asyncio
+import contextvars
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.diagnostics import Cause
+from waypost._protocol.statuses import CONNECT, NO_INSTANCE
+from waypost._server.features.checks.reachability import Reachability
+from waypost._server.features.traffic.call_health import FAILED_MIN
+from waypost._server.features.traffic.reports import Traffic
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import cooperatively
+from waypost.model import InstanceId, InstanceKey, ServiceName, is_pickable
+
+ROUND_S: Final = 5.0
+"""The time between two rounds of address tests, so that a repair shows soon."""
+_TESTS_PER_ROUND: Final = 25
+"""The number of tests in a round, which leaves most connections for the tests that evict."""
+_ALL: Final = 0.99
+"""The share of the attempts that counts as all of them. The counts are rounded."""
+_NOT_FOUND_MIN: Final = 20
+"""The number of "not found" responses that shows a fault. A few are normal in a quiet service."""
+_CHECK_ADDRESS: Final = (
+    "Check that the service listens on its registered address and not only on 127.0.0.1, and that "
+    "no firewall or NAT blocks that address."
+)
+_decode_relayed: Final = msgspec.msgpack.Decoder(tuple[str, list[InstanceKey]]).decode
+
+
+class CallFaults:
+    """Combines the reported calls with the registry's own address tests."""
+
+    def __init__(self, node: Node, reachability: Reachability, traffic: Traffic) -> None:
+        self._node, self._reachability, self._traffic = node, reachability, traffic
+        self._by_node: dict[str, tuple[list[InstanceKey], int]] = {}
+        """The instances that each node cannot connect to, and the time of its message."""
+        self._unreached: dict[ServiceName, set[InstanceId]] = {}
+        self._channel = node.peers.channel("unreached instances", self._take_relayed)
+        self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+        node.problems.watch(self._task, "test of failed addresses")
+        node.on_stop.append(self._close)
+
+    def candidates(self) -> set[ServiceName]:
+        """Return the services and lanes that may have a fault."""
+        return {*self._unreached, *self._traffic.store.services, *self._traffic.call_health.failing}
+
+    def fault_of(self, name: ServiceName, usable: int) -> tuple[Cause, str] | None:
+        """Return the fault of a service that has usable instances, and an explanation."""
+        now = self._traffic.store.summary(name)
+        only_error = now.main_error if now and now.error_rate >= _ALL else ""
+        if only_error == CONNECT:
+            return "unreachable", f"Its callers cannot connect. {_CHECK_ADDRESS}"
+        if len(self._unreached.get(name, ())) >= usable and not self._responds(name):
+            why = "The registry cannot connect, and no successful call is reported."
+            return "unreachable", f"{why} {_CHECK_ADDRESS}"
+        if only_error not in ("", NO_INSTANCE) or name in self._traffic.call_health.failing:
+            return "failing", "Its calls fail. Check its log and its latest changes."
+        if now and (count := sum(now.statuses.values())) >= max(1, _ALL * now.requests):
+            status = max(now.statuses, key=now.statuses.__getitem__)
+            needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else FAILED_MIN
+            if count - now.errors >= needed:
+                return "rejecting", (
+                    f"It rejects every call with {status}. Check its log, the callers' paths and "
+                    "credentials, and that it accepts its name as a host (Django's ALLOWED_HOSTS)."
+                )
+        return None
+
+    def _responds(self, name: ServiceName) -> bool:
+        now = self._traffic.store.summary(name)
+        return now is not None and now.requests > now.errors
+
+    def _close(self) -> None:
+        self._task.cancel()
+
+    async def _run(self) -> None:
+        node, failed = self._node, self._reachability.failed
+        while True:
+            await asyncio.sleep(ROUND_S)
+            await asyncio.gather(*map(self._reachability.repeat, islice(failed, _TESTS_PER_ROUND)))
+            own = [key async for key in cooperatively(list(failed)) if self._is_unreached(key)]
+            if own:
+                self._channel.broadcast(msgspec.msgpack.encode((node.name, own)))
+            self._by_node[node.name], self._unreached = (own, node.clock()), {}
+            for keys, at_ns in self._by_node.values():
+                if node.clock() - at_ns < 2 * ROUND_S * 1e9:
+                    for service, instance_id in keys:
+                        self._unreached.setdefault(service, set()).add(instance_id)
+
+    def _is_unreached(self, key: InstanceKey) -> bool:
+        """Return True if a failed test is about a usable instance. Forget it if it is outdated."""
+        failed, (service, instance_id) = self._reachability.failed, key
+        record = (self._node.catalog.service(service) or {}).get(instance_id)
+        if (
+            record is None
+            or (record.instance.host, record.instance.port) != failed.get(key, ())[:2]
+            or self._responds(service)
+        ):
+            failed.pop(key, None)
+            return False
+        return is_pickable(record)
+
+    async def _take_relayed(self, body: bytes) -> bytes:
+        sender, keys = _decode_relayed(body)
+        self._by_node[sender] = keys, self._node.clock()
+        return b""

@@ -1,0 +1,91 @@
+"""A service whose usable instances serve no calls is not shown as healthy."""
+
+import asyncio
+
+import pytest
+
+from tests.support.nodes import running_server
+from tests.support.waiting import wait_until
+from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
+from waypost._protocol.tally import Tally
+from waypost._server.features.diagnostics.call_faults import ROUND_S
+
+pytestmark = pytest.mark.virtual_time
+
+
+async def report(harness: TrafficHarness, service: str, statuses: dict[str, int]) -> None:
+    await asyncio.sleep(1)  # The period of a report must not precede the node's first slot.
+    tally = Tally()
+    for status, count in statuses.items():
+        tally.add(service, "o-1", "1", status, None, count)
+    harness.traffic.report("", *tally.take_reports("python", "shop", 1))
+    await harness.close_slots()
+
+
+@pytest.mark.parametrize(
+    ("statuses", "cause"),
+    [
+        ({"400": 5}, "rejecting"),
+        ({"400": 4}, None),
+        ({"404": 19}, None),
+        ({"404": 20}, "rejecting"),
+        ({"400": 90, "": 10}, None),
+        ({"500": 9}, "failing"),
+        ({"connect": 2}, "unreachable"),
+        ({"connect": 2, "": 9}, None),
+    ],
+)
+async def test_calls_decide_the_state(statuses: dict[str, int], cause: str | None) -> None:
+    async with traffic_harness() as harness:
+        await report(harness, "orders", statuses)
+
+        (shown,) = (await harness.get("overview"))["services"]
+        assert (shown["state"], shown["cause"]) == ("degraded" if cause else "healthy", cause)
+        assert (shown["pickable"], shown["versions"]) == (1, {"1": 1})
+        assert len(await harness.server.features.diagnostics.expected()) == bool(cause)
+
+
+async def test_unreachable_lane_leaves_its_service_healthy() -> None:
+    async with traffic_harness() as harness:
+        await harness.server.register("orders~fix", "o-1", host="127.1.0.2")
+        await report(harness, "orders~fix", {"connect": 1})
+
+        details = await harness.server.features.diagnostics.details("orders")
+        assert details.health.state == "healthy"
+        assert "cannot connect" in details.lane_faults["fix"]
+
+
+@pytest.mark.parametrize("repair", ["the port opens", "a call succeeds"])
+async def test_failed_address_test_shows_until(
+    repair: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect(_address: str, _port: int) -> None:
+        if not is_open:
+            raise ConnectionRefusedError
+
+    async def cause_after(seconds: float) -> str | None:
+        await asyncio.sleep(seconds)
+        return (await server.features.diagnostics.details("orders")).health.cause
+
+    is_open = False
+    monkeypatch.setattr("waypost._server.features.checks.reachability._connect", connect)
+    async with running_server() as server:
+        body = {"host": "127.0.0.1", "port": 1, "ttl": 0}
+        await server.request("/api/v1/services/orders/instances/o-1", 201, method="PUT", json=body)
+        assert await cause_after(2 * ROUND_S) == "unreachable"
+
+        if not (is_open := repair == "the port opens"):
+            await report(TrafficHarness(server), "orders", {"": 1})
+        assert await cause_after(60) is None
+
+
+async def test_problems_have_a_service_and_a_command_and_are_bounded() -> None:
+    async with running_server() as server:
+        for name in "a", "b/web", *"cdefg":
+            await server.register(name, "1", health="critical")
+        await wait_until(lambda: server.node.problems.of_service("g", with_private=False))
+        first, second, *_, others = problems = server.node.problems.current()
+
+    assert (first.service, first.command) == ("a", "waypost describe /a")
+    assert (second.service, second.command) == ("b/web", "waypost describe b/web")
+    assert (len(problems), others.service, "of f, g," in others.message) == (6, "", True)
