@@ -143,7 +143,7 @@ async def test_views_say_why_calls_fail_and_who_reports_them() -> None:
         await wait_until(lambda: harness.traffic.call_health.failing, "the service is failing")
 
         for name, words in (
-            ("orders", "from its providers; mostly exception"),
+            ("orders", "(reported by its providers) fail. The most frequent error is exception."),
             ("orders", "grpc, provider, 75% unaccounted statuses: exception (30), unknown (10)"),
             ("ghost", "statuses: no_instance (7)"),
             ("silent", "no consumer or provider has reported calls"),
