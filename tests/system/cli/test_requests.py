@@ -27,7 +27,7 @@ def test_services_prints_counts_as_json(cli: Cli, server: str, registry: Blockin
 def test_services_are_a_table_on_a_terminal(
     cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("tabled", id="t1", host="127.0.0.1", port=int(server.split(":")[-1]), ttl=0)
+    registry.register("tabled", id="t1", host="127.1.0.1", port=1, ttl=0)
 
     listed = cli.show("list", "services", server=server)
 

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from waypost._protocol.diagnostics import Cause
 from waypost._protocol.health_checks import MAINTENANCES
-from waypost._protocol.identities import ANYONE
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.statuses import CONNECT, NO_INSTANCE
 from waypost._server.catalog.eviction import Census
@@ -188,7 +187,7 @@ class Monitor:
 
     def _check_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
         notes = {
-            service: f"(reported by {identity or ANYONE})" if with_private else ""
+            service: f"(reported by {identity})" if with_private and identity else ""
             for service, identity in self._traffic.call_health.failing.items()
             if shows(service)
         }

@@ -7,6 +7,8 @@ import pytest
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
+from waypost._protocol.commands import Apply
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.tally import Tally
 from waypost._server.features.diagnostics.call_faults import ROUND_S
 
@@ -47,6 +49,8 @@ async def test_calls_decide_the_state(statuses: dict[str, int], cause: str | Non
 
 async def test_unreachable_lane_leaves_its_service_healthy() -> None:
     async with traffic_harness() as harness:
+        declared = {"orders": DeclaredService(lanes=True)}
+        await harness.server.registry.write([Apply("git", declared, {})])
         await harness.server.register("orders~fix", "o-1", host="127.1.0.2")
         await report(harness, "orders~fix", {"connect": 1})
 
@@ -70,7 +74,7 @@ async def test_failed_address_test_shows_until(
     is_open = False
     monkeypatch.setattr("waypost._server.features.checks.reachability._connect", connect)
     async with running_server() as server:
-        body = {"host": "127.0.0.1", "port": 1, "ttl": 0}
+        body = {"host": "127.0.0.1", "port": 80, "ttl": 0}
         await server.request("/api/v1/services/orders/instances/o-1", 201, method="PUT", json=body)
         assert await cause_after(2 * ROUND_S) == "unreachable"
 
