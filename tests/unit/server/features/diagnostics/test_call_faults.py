@@ -51,7 +51,7 @@ async def test_unreachable_lane_leaves_its_service_healthy() -> None:
     async with traffic_harness() as harness:
         declared = {"orders": DeclaredService(lanes=True)}
         await harness.server.registry.write([Apply("git", declared, {})])
-        await harness.server.register("orders~fix", "o-1", host="127.1.0.2")
+        await harness.server.register("orders~fix", "o-1", version="1", host="127.1.0.2")
         await report(harness, "orders~fix", {"connect": 1})
 
         details = await harness.server.features.diagnostics.details("orders")
@@ -74,7 +74,7 @@ async def test_failed_address_test_shows_until(
     is_open = False
     monkeypatch.setattr("waypost._server.features.checks.reachability._connect", connect)
     async with running_server() as server:
-        body = {"host": "127.0.0.1", "port": 80, "ttl": 0}
+        body = {"host": "127.0.0.1", "port": 80, "version": "1", "ttl": 0}
         await server.request("/api/v1/services/orders/instances/o-1", 201, method="PUT", json=body)
         assert await cause_after(2 * ROUND_S) == "unreachable"
 

@@ -108,7 +108,7 @@ function drawFrame() {
     h("strong", "Waypost"),
     namespaceChoice(),
     h("nav", Object.entries(LISTED).map(entry)),
-    h("small", overview && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
+    h("small.optional", overview && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
     account(),
     button(t("中文", "English"), remember("waypostLanguage", t("zh", "en"))),
     button(
