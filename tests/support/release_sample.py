@@ -50,7 +50,11 @@ def _commands(part: str) -> list[c.Command]:
         c.Register(instance("leased", 1), session=part),
         c.RegisterChecked(c.Register(instance("checked", 2)), (check,)),
         c.Register(instance("drained", 3)),
-        c.Override(part, "drained", c.OperatorValues(weight=3, enabled=False, why="repair")),
+        c.Override(
+            part,
+            "drained",
+            c.OperatorValues(weight=3, enabled=False, why="repair", is_lasting=True),
+        ),
         c.Register(instance("gone", 4, f"{part}-crashed")),
         c.Override(f"{part}-crashed", "gone", c.OperatorValues(weight=2)),
         c.Deregister(f"{part}-crashed", "gone", crash="exit code 1"),

@@ -30,8 +30,8 @@ from waypost._protocol.json_views import instance_view
 from waypost._protocol.overrides import InstanceOverride
 from waypost._protocol.rollouts import RolloutStatus, VersionShare
 from waypost._protocol.routing import Split, shares_text, state_text
-from waypost._protocol.traffic import sources_text
 from waypost._protocol.statuses import FAILURES, STATUSES
+from waypost._protocol.traffic import sources_text
 from waypost._protocol.wire import Inspect
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_pickable, lane_name
