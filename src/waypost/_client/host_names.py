@@ -14,7 +14,7 @@ import contextlib
 import socket
 import sys
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final, TypeVar
@@ -57,7 +57,7 @@ class _Name:
 
 
 class LookupPolicy:
-    """Decides which name gets the next thread.
+    """Decides which name gets the next thread, and which names survive when the cache is cleared.
 
     First lookups go before refreshes, because callers wait for them.
     """
@@ -76,6 +76,13 @@ class LookupPolicy:
 
     def done(self, host: str) -> None:
         """Record that a result of ``pop`` no longer needs a thread."""
+
+    def use(self, host: str) -> None:
+        """Record a request for a name."""
+
+    def retained(self) -> Container[str]:
+        """Return the names that stay in the cache, which must be far fewer than ``NAMES_MAX``."""
+        return ()
 
 
 class HostNames:
@@ -152,10 +159,12 @@ class HostNames:
 
     def _refresh(self, host: str) -> _Name:
         """Queue a lookup, unless one is pending or the result is still valid."""
+        self._policy.use(host)
         name = self._names.get(host)
         if name is None:
             if len(self._names) >= NAMES_MAX:
-                self._names = {key: each for key, each in self._names.items() if each.is_pending}
+                retained, names = self._policy.retained(), self._names.items()
+                self._names = {key: n for key, n in names if n.is_pending or key in retained}
             name = self._names[host] = _Name()
         if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():
             name.is_pending = True

@@ -7,19 +7,21 @@ name to this node's loopback interface.
 
 The number of connections per address is limited, so that many checks with the same target cannot
 flood it. Loopback is exempt, because local programs could only flood their own machine. Tenants
-share that limit and the threads for name lookups, so that none can block the checks of another.
+share that limit, the threads for name lookups and their cache, so that none can block the checks of
+another.
 """
 
 import asyncio
 import contextlib
 import socket
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, TypeVar
 
-from waypost._client.host_names import THREADS_MAX, HostNames, LookupPolicy, try_each
+from waypost._client.host_names import NAMES_MAX, THREADS_MAX, HostNames, LookupPolicy, try_each
 from waypost._protocol.ip import Address, is_loopback, read_address
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.tenants import FairQueue, SharedLimit
+from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost.errors import Rejected
 
@@ -39,6 +41,8 @@ NAME_TTL_S: Final = 5.0
 
 The TTL is short so that DNS changes take effect quickly.
 """
+RETAINED_MAX: Final = NAMES_MAX // 2
+"""The number of names that stay when the full cache is cleared. Half keeps the clearing rare."""
 
 _T = TypeVar("_T")
 
@@ -53,7 +57,7 @@ class NotDialled(Rejected):
 
 
 class _TenantShares(LookupPolicy):
-    """Divides the threads among the accounts. The account "" may use all threads.
+    """Divides the threads and the cache among the accounts. The account "" may use all threads.
 
     A lookup counts until its thread ends, which can be long after its caller has given up. A name
     waits in the queue of each account that needs it, so no account can hold it back for another.
@@ -67,6 +71,8 @@ class _TenantShares(LookupPolicy):
         """For each name, the accounts that have queued it and their queues."""
         self._running: dict[str, str] = {}
         """The account of each name that has a thread."""
+        self._uses = set[tuple[str, str]]()
+        """The tenants and names of recent requests."""
 
     def push(self, host: str, *, is_new: bool) -> None:
         account, queue = ACCOUNT.get(), self._queues[not is_new]
@@ -88,6 +94,17 @@ class _TenantShares(LookupPolicy):
     def done(self, host: str) -> None:
         if account := self._running.pop(host, ""):
             self._threads.add(account, -1)
+
+    def use(self, host: str) -> None:
+        # While the name server is down, a check fails if its last known address is lost.
+        self._uses.add((tenant_of(ACCOUNT.get()), host))
+        if len(self._uses) > RETAINED_MAX:
+            counts = Counter(tenant for tenant, _ in self._uses)
+            smallest_first = sorted(self._uses, key=lambda use: counts[use[0]])
+            self._uses = set(smallest_first[: RETAINED_MAX // 2])
+
+    def retained(self) -> set[str]:
+        return {host for _, host in self._uses}
 
 
 class Dialer:

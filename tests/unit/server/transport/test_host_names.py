@@ -159,6 +159,23 @@ async def test_lookups_count_toward_their_tenant_until_their_threads_end(
     assert not (await probe("later")).is_busy
 
 
+async def test_names_of_one_tenant_do_not_displace_the_last_known_address_of_another(
+    names: NameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_names, "NAMES_MAX", 8)
+    monkeypatch.setattr("waypost._server.transport.dialer.RETAINED_MAX", 4)
+    resolver = Dialer()._names
+    ACCOUNT.set("web")
+    await resolver.resolve("web")
+    ACCOUNT.set("guest")
+    for host in ("web", *(f"guest-{number}" for number in range(20))):
+        await resolver.resolve(host)
+    names.error = socket.EAI_AGAIN
+
+    assert await resolver.resolve("web") == ("127.0.0.1",)
+    assert len(resolver._names) <= 8
+
+
 async def test_changed_address_is_used_immediately(
     names: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
