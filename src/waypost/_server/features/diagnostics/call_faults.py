@@ -91,10 +91,12 @@ class CallFaults:
             if own:
                 self._channel.broadcast(msgspec.msgpack.encode((node.name, own)))
             self._by_node[node.name], self._unreached = (own, node.clock()), {}
-            for keys, at_ns in self._by_node.values():
-                if node.clock() - at_ns < 2 * ROUND_S * 1e9:
-                    for service, instance_id in keys:
-                        self._unreached.setdefault(service, set()).add(instance_id)
+            for sender, (keys, at_ns) in list(self._by_node.items()):
+                if node.clock() - at_ns >= 2 * ROUND_S * 1e9:
+                    del self._by_node[sender]
+                    continue
+                for service, instance_id in keys:
+                    self._unreached.setdefault(service, set()).add(instance_id)
 
     def _is_unreached(self, key: InstanceKey) -> bool:
         """Return True if a failed test is about a usable instance. Forget it if it is outdated."""

@@ -1,9 +1,11 @@
 """A service whose usable instances serve no calls is not shown as healthy."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
+from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
@@ -81,6 +83,24 @@ async def test_failed_address_test_shows_until(
         if not (is_open := repair == "the port opens"):
             await report(TrafficHarness(server), "orders", {"": 1})
         assert await cause_after(60) is None
+
+
+async def test_all_nodes_show_a_failed_address_test_while_its_node_runs(tmp_path: Path) -> None:
+    async def causes() -> set[str | None]:
+        await asyncio.sleep(4 * ROUND_S)
+        diagnostics = [server.features.diagnostics for server in cluster.up.values()]
+        return {(await each.details("orders")).health.cause for each in diagnostics}
+
+    async with Cluster(tmp_path) as cluster:
+        cluster.server_options["a"] = {"http_port": 0}
+        await cluster.start()
+        path = "/api/v1/services/orders/instances/o-1"
+        body = {"host": "127.0.0.1", "port": 80, "ttl": 0}
+        await cluster.up["a"].request(path, 201, method="PUT", json=body)
+        assert await causes() == {"unreachable"}
+
+        await cluster.stop("a")
+        assert await causes() == {None}
 
 
 async def test_problems_have_a_service_and_a_command_and_are_bounded() -> None:
