@@ -83,8 +83,8 @@ OVER_HTTP: dict[str, Any] = {
     f"PUT {AGENT}/service/maintenance/one?node=big&enable=true": None,
     f"PUT {AGENT}/service/maintenance/one?node=big&enable=false": None,
     f"PUT {AGENT}/service/deregister/one?node=big": None,
-    f"PUT {AGENT}/drain?node=small&enable=true": None,
-    f"PUT {AGENT}/drain?node=small&enable=false": None,
+    f"PUT {AGENT}/maintenance?node=small&enable=true": None,
+    f"PUT {AGENT}/maintenance?node=small&enable=false": None,
     "PUT /v1/catalog/register": {**ON_BIG, "Service": SERVICE, "Check": CHECK},
     "PUT /v1/catalog/deregister?of=check": {"Node": "big", "CheckID": "c"},
     "PUT /v1/txn": [
