@@ -1,4 +1,4 @@
-"""Run the tutorial and the recipe for Node from their own code blocks."""
+"""Run the tutorial and some recipes from their own code blocks."""
 
 import math
 import os
@@ -18,16 +18,29 @@ from tests.support.processes import Process
 pytestmark = [pytest.mark.prove, pytest.mark.timeout(600)]
 
 TUTORIAL = (ROOT / "docs/tutorials/quickstart.md").read_text()
-SECURED_ORDERS = """
+SECURED_NODE = """
 waypost cluster secret --output secret
 waypost serve --data-dir data --secret-file secret --https-port 8501 &
 until waypost status --data-dir data; do sleep 1; done
 waypost allow me --admin --data-dir data --output me.env
 export WAYPOST=@me.env
+"""
+STATIC_ORDERS = """
 mkdir items && echo 'green tea' > items/1
 waypost run orders --version 1 -- python -m http.server 8000 --bind 127.0.0.1 &
 waypost ready orders --version 1
 """
+ORDERS_1_0 = """
+waypost allow orders --register orders --resolve orders --output orders.waypost
+printf 'import fastapi\\napp = fastapi.FastAPI()\\n' > orders.py
+WAYPOST=@orders.waypost waypost run orders --version 1.0 -- uvicorn orders:app --port 8000 &
+old=$!
+waypost ready orders --version 1.0
+"""
+PRINT_VERSIONS = """
+echo "[offered $(waypost resolve orders | grep -oP '"version": ?"\\K[^"]+' | sort | xargs)]"
+"""
+STOP_OLD = "kill $old; wait $old || true\n"
 
 
 def _steps(page: str) -> list[str]:
@@ -84,7 +97,30 @@ def test_node_calls_a_service_while_a_registry_node_is_down(tmp_path: Path) -> N
     recipe = page.split("## Call an HTTP service")[1].split("\n## ")[0]
     recipe = recipe.replace("10.0.0.1,10.0.0.2,10.0.0.3", "127.0.0.2,127.0.0.1")
 
-    output = _run([SECURED_ORDERS, *_steps(recipe)], tmp_path)
+    output = _run([SECURED_NODE, STATIC_ORDERS, *_steps(recipe)], tmp_path)
 
     assert "The lookup at 127.0.0.2 failed" in output
     assert "green tea" in output
+
+
+def _offered_versions(steps: list[str], directory: Path) -> list[str]:
+    """Start version 1.0, and return the versions that a lookup finds after each step."""
+    steps = [SECURED_NODE, ORDERS_1_0, *(step + PRINT_VERSIONS for step in steps)]
+    return re.findall(r"\[offered (.*)\]", _run(steps, directory))
+
+
+def test_rollout_guide_deploys_a_version_and_goes_back(tmp_path: Path) -> None:
+    allow, deploy, go_back = _steps((ROOT / "docs/how-to/rollouts.md").read_text())
+    deploy = deploy.replace("--no-wait", "--no-wait --steps 25,100 --hold 10s")
+
+    offered = _offered_versions([allow, deploy + STOP_OLD, go_back], tmp_path)
+
+    assert offered == ["1.0", "1.1", "1.0 1.1"]
+
+
+def test_split_guide_switches_from_blue_to_green(tmp_path: Path) -> None:
+    _, start, look_up, switch, remove = _steps((ROOT / "docs/how-to/splits.md").read_text())
+
+    offered = _offered_versions([start, look_up, switch, STOP_OLD + remove], tmp_path)
+
+    assert offered == ["1.0", "1.0", "2.0", "2.0"]
