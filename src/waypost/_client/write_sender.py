@@ -210,11 +210,8 @@ class WriteSender:
     def close(self) -> None:
         """Stop sending, and fail all pending commands."""
         self.disconnected()
-        for future in self._window.tags:
-            if not future.done():
-                future.set_exception(
-                    Unavailable("The client was closed before the registry responded.")
-                )
+        error = Unavailable("The client was closed before the registry responded.")
+        _fail(self._window.tags, error)
 
     # Connection events
 
@@ -283,9 +280,7 @@ class WriteSender:
                 f"The registry returned {len(outcomes.outcomes)} outcomes for a write of "
                 f"{len(batch.tags)} commands."
             )
-            for future in batch.tags:
-                if not future.done():
-                    future.set_exception(error)
+            _fail(batch.tags, error)
             raise error
         for future, outcome in zip(batch.tags, outcomes.outcomes, strict=True):
             if not future.done():
@@ -304,9 +299,7 @@ class WriteSender:
 
     def _give_up(self, batch: _Batch, error: WaypostError) -> None:
         self._done(batch)
-        for future in batch.tags:
-            if not future.done():
-                future.set_exception(error)
+        _fail(batch.tags, error)
 
     def _done(self, batch: _Batch) -> None:
         self._window.completed(batch)
@@ -343,6 +336,11 @@ class WriteSender:
         if is_undone:
             return (type(error) if isinstance(error, Unavailable) else Unavailable)(message)
         return TimedOut(f"{message} {_UNKNOWN_OUTCOME}")
+
+
+def _fail(futures: "list[asyncio.Future[Written]]", error: WaypostError) -> None:
+    for future in filter(_is_pending, futures):
+        future.set_exception(error)
 
 
 def _is_pending(future: "asyncio.Future[Written]") -> bool:
