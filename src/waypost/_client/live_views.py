@@ -394,8 +394,7 @@ class LiveView:
                 self._next_lanes = wire.decode_lanes(body)
                 return
             case wire.BOOKMARK:
-                self.view.confirm(wire.decode_number(body))
-                reported = []
+                reported = self.view.apply(wire.decode_number(body), ())
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return

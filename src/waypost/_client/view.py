@@ -2,7 +2,7 @@
 
 A view accepts snapshots and changes from any node and any number of connections. It reports each
 change once and in order, as if there had been one uninterrupted watch. Duplicate and outdated
-events produce no changes.
+changes are ignored.
 
 An in-memory registry restarts with a new cluster id and no instances. Instances that are missing
 from its first snapshot are therefore retained for a while, and are reported as removed only if
@@ -58,9 +58,7 @@ class View:
         return self.revision if cluster == self.cluster else 0
 
     def load(self, cluster: str, records: Sequence[Record], source: Source) -> list[Change]:
-        """Initialize the view from cached records, unless it is already loaded."""
-        if self.source is not None:
-            return []
+        """Fill a view that has not been loaded with cached records."""
         changes = self._become(records, 0)
         # Leave the revision at 0 so that the next watch starts with a full snapshot. The cached
         # records may be incomplete, because they can omit unhealthy instances.
@@ -68,12 +66,7 @@ class View:
         return changes
 
     def replace(self, cluster: str, revision: Revision, records: Sequence[Record]) -> list[Change]:
-        """Apply a snapshot, and return the resulting changes."""
-        if cluster == self.cluster and revision < self.revision:
-            # This snapshot is older than the view, so the current node lags behind the node that
-            # the client used previously. Ignore the snapshot and keep the newer records.
-            self.source = "follower"
-            return []
+        """Apply a snapshot that is not older than ``resume_at``, and return the changes."""
         if self.cluster not in ("", cluster):
             self.held = set(self.records)
         self._deferred = {}
@@ -114,11 +107,6 @@ class View:
         self.revision = max(self.revision, revision)
         self.source = "follower"
         return reported
-
-    def confirm(self, revision: Revision) -> None:
-        """Apply a bookmark, which confirms that nothing changed up to ``revision``."""
-        self.revision = max(self.revision, revision)
-        self.source = "follower"
 
     def lost(self) -> None:
         """Set the view's source to "cache" after the watch has been disconnected."""

@@ -74,8 +74,7 @@ def test_unchanged_snapshot_reports_nothing() -> None:
 def test_data_from_a_lagging_node_is_ignored() -> None:
     view = view_of(record("a"), record("b"), revision=9)
 
-    changes = view.replace("c1", 4, [record("a")])
-    changes += view.apply(6, [change(6, "up", record("b"))])
+    changes = view.apply(6, [change(6, "up", record("b"))])
     changes += view.apply(10, [change(10, "down", record("a"))])
 
     assert kinds(changes) == [("down", "a")]
@@ -136,13 +135,12 @@ def test_instance_that_leaves_after_data_loss_is_reported_down_once() -> None:
     assert kinds(changes) == [("down", "a")]
 
 
-def test_disk_cache_is_loaded_only_into_an_empty_view() -> None:
+def test_view_from_the_disk_cache_needs_a_snapshot() -> None:
     view = View()
 
     assert kinds(view.load("c1", [record("a")], "disk")) == [("up", "a")]
     assert view.source == "disk"
     assert view.resume_at("c1") == 0
-    assert view.load("c1", [record("b")], "disk") == []
     assert set(view.records) == {("orders", "a")}
 
 
@@ -222,11 +220,11 @@ def test_replaying_the_changes_reproduces_the_registry_state(
             registry.mutate(data.draw(st.sampled_from("abc")), data.draw(st.integers(0, 2)))
         at = data.draw(st.integers(0, registry.revision))  # The node may lag behind.
         match data.draw(st.sampled_from(["snapshot", "resume", "restart", "bookmark", "lost"])):
-            case "snapshot":
+            case "snapshot" if at >= view.resume_at(registry.cluster):
                 receive(view.replace(registry.cluster, at, list(registry.states[at].values())))
             case "resume":
                 since = view.resume_at(registry.cluster)
-                if since == 0 or since > at:
+                if since == 0:
                     receive(view.replace(registry.cluster, at, list(registry.states[at].values())))
                 else:
                     overlap = max(0, since - data.draw(st.integers(0, 2)))
@@ -237,7 +235,7 @@ def test_replaying_the_changes_reproduces_the_registry_state(
                 receive(view.replace(registry.cluster, 0, []))
                 last_revision = 0
             case "bookmark" if view.cluster == registry.cluster and view.revision == at:
-                view.confirm(at)
+                receive(view.apply(at, ()))
             case _:
                 view.lost()
 
