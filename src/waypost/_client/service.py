@@ -357,8 +357,7 @@ class LiveService:
         started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance)
         if is_timed and (traffic := self.traffic) is not None:
             traffic.unanswered.add(started)
-            if not traffic.is_scheduled:
-                traffic.schedule()
+            traffic.schedule()
         return started
 
     @never_raises
@@ -382,8 +381,7 @@ class LiveService:
             bucket = bucket_for("", latency_ns)
             key = self.name, instance.id, instance.version, self.is_marked, "", bucket
             traffic.tally.open_stream(started, key, monotonic_ns())
-            if not traffic.is_scheduled:
-                traffic.schedule()
+            traffic.schedule()
 
     def count(
         self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None, status: str
@@ -413,8 +411,7 @@ class LiveService:
                 else:
                     with counter_lock:
                         tally.attempts[key] += 1
-            if not traffic.is_scheduled:
-                traffic.schedule()
+            traffic.schedule()
             if self._reported_run != traffic.run:
                 self._report_first_call(traffic, has_failed=bucket == FAILED)
         except Exception:  # noqa: BLE001
@@ -426,8 +423,7 @@ class LiveService:
         if (traffic := self.traffic) is not None and self.is_ready and not self.is_marked:
             with counter_lock:
                 traffic.tally.calls[self.live_view.service, result] += 1
-            if not traffic.is_scheduled:
-                traffic.schedule()
+            traffic.schedule()
             if self._reported_run != traffic.run:
                 self._report_first_call(traffic, has_failed=True)
 

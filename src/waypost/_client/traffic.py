@@ -67,7 +67,6 @@ class TrafficReporter:
         self.unanswered: set[_OpenAttempt] = set()
         """The attempts that wait for a response, and have not been reported as overdue."""
         self.is_scheduled = False
-        """Whether a report will follow. If not, call ``schedule`` after adding an attempt."""
         self.run = 0
         """The number of pauses of this process. Each service has one first call per run."""
         self._channel, self._client_loop, self._pid = channel, client_loop, os.getpid()
@@ -88,7 +87,9 @@ class TrafficReporter:
         self.schedule()
 
     def schedule(self) -> None:
-        """Start the timer for the next report. Any thread may call this method."""
+        """Make sure that a report will follow. Any thread may call this method."""
+        if self.is_scheduled:
+            return
         self.is_scheduled = True
         if self._pid == os.getpid():  # A forked child must not wake the parent's loop.
             with suppress(RuntimeError):  # The loop may be closed.

@@ -21,7 +21,6 @@ from waypost.integrations._outbound import balanced_call, open_body
 class AttemptCounter:
     """A replacement for the traffic reporter, which a client without a registry lacks."""
 
-    is_scheduled = True
     run = -1  # No call is a first call.
 
     def __init__(self, service: Any) -> None:
@@ -56,6 +55,9 @@ class AttemptCounter:
         await wait_until(lambda: len(self.buckets) >= timed + failed, "all attempts are counted")
         assert [min(bucket, 0) for bucket in self.buckets] == [FAILED] * failed + [0] * timed
         assert not self.unanswered
+
+    def schedule(self) -> None:
+        pass
 
 
 @pytest.mark.parametrize("name", CALLERS)
