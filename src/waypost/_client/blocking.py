@@ -67,12 +67,12 @@ class _Living(Generic[_Wrapped]):
     ) -> None:
         self._registry = client.get
         self._create = create
-        self._live: tuple[Registry, _Wrapped] | None = None
-        self._wrapped()
+        registry = self._registry()
+        self._live = registry, self._open(core_of(registry))
 
     def _wrapped(self) -> _Wrapped:
         registry = self._registry()
-        if self._live is None or self._live[0] is not registry:
+        if self._live[0] is not registry:
             self._live = registry, self._open(core_of(registry))
         return self._live[1]
 
@@ -240,7 +240,7 @@ class BlockingWatch(_Living[ChangeQueue]):
         return self
 
     def __next__(self) -> WatchEvent:
-        if self._live is not None and self._live[1].is_closed:
+        if self._live[1].is_closed:
             raise StopIteration
         watch = self._wrapped()
         if not watch.taken:
@@ -284,8 +284,7 @@ class BlockingWatch(_Living[ChangeQueue]):
 
         Closing twice has no effect.
         """
-        if self._live is not None:
-            self._live[1].close()
+        self._live[1].close()
 
     def __enter__(self) -> Self:
         return self
