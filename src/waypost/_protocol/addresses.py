@@ -26,11 +26,6 @@ ADDRESSES_MAX: Final = 64
 A client may have to try every address, so a longer list would make connecting too slow.
 """
 _SCHEME: Final = "waypost"
-_FORBIDDEN_PARTS: Final = (
-    ("/", "a path"),
-    ("?", "a query"),
-    ("#", "a fragment"),
-)
 _REMEDY: Final = "Use 'host:port', or 'waypost://host:port,host:port' for several nodes."
 
 
@@ -79,9 +74,6 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
 def _parse_one(text: str, part: str) -> Address:
     if not part:
         raise _invalid(text, "the list has an empty entry, caused by an extra comma")
-    for mark, what in _FORBIDDEN_PARTS:
-        if mark in part:
-            raise _invalid(text, f"{part!r} contains {what}, which is not allowed")
     if part.count(":") > 1 and not part.startswith("["):
         raise _invalid(text, f"{part!r} is an IPv6 address without brackets", f"Use [{part}]:8300.")
     try:
