@@ -64,8 +64,6 @@ def validate_duration_ms(name: str, seconds: float) -> int:
 
 def validate_tags(tags: Iterable[str]) -> tuple[str, ...]:
     """Return the tags as a tuple, or raise ``Invalid`` if they are not a list of strings."""
-    if tags == ():
-        return ()
     return tuple_of("tags", tags, str, "a list of strings", "['v2']")
 
 
@@ -88,8 +86,7 @@ def query_of(
 ) -> Query:
     """Build a query from a consumer's filters, or raise ``Invalid`` if a filter is invalid."""
     validate_choice("health", health, _HEALTH_FILTERS)
-    if zone != "" or version != "":
-        validate_types(zone=zone, version=version)
+    validate_types(zone=zone, version=version)
     return Query(health, validate_tags(tags), zone, version, validate_meta(meta))
 
 

@@ -348,8 +348,7 @@ class Channel:
             server_names().prefetch(address.host)
 
     async def _run(self) -> None:
-        if not self._is_static:
-            self._prefetch_names()
+        self._prefetch_names()
         while not self._is_static:
             attempt = self._failover.next()
             try:

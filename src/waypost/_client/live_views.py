@@ -265,7 +265,7 @@ class LiveView:
 
     def _recall(self) -> None:
         """Load the view from the cache, because the registry cannot provide it."""
-        recalled = self._views.cache.recall(self.service) if self.service else None
+        recalled = self._views.cache.recall(self.service)
         if recalled is not None and not self.is_known:
             known, source = recalled
             self.is_static = self._views.cache.is_static(self.service)
@@ -348,7 +348,7 @@ class LiveView:
         """Return the latest known state of the service, from the view or else from the cache."""
         if self.is_known:
             return self._known()
-        recalled = self._views.cache.recall(self.service) if self.service else None
+        recalled = self._views.cache.recall(self.service)
         return None if recalled is None else recalled[0]
 
     def take(self, cluster: str, kind: int, body: bytes) -> None:

@@ -152,8 +152,6 @@ def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
         Invalid: A description is malformed or too long.
     """
     meta: dict[str, str] = {}
-    if mcp is None and a2a is None:
-        return meta
     for protocol, given in zip(PROTOCOLS, (mcp, a2a), strict=True):
         if given is None:
             continue
