@@ -166,8 +166,9 @@ class PauseDetector:
         contact_at = None if old is None else old.last_contact_at
 
         def abort_if_silent() -> None:
-            is_silent = old is not None and old.last_contact_at == contact_at
-            if old is not None and is_silent and paused_s * 1000 > old.welcome.deadline_ms:
+            if old is None or old.last_contact_at != contact_at:
+                return
+            if paused_s * 1000 > old.welcome.deadline_ms:
                 old.abort(f"no response after this process was paused for {paused_s:.0f} s")
 
         timer = self._loop.call_later(DEAD_AFTER_S, abort_if_silent)

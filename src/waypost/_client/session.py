@@ -379,11 +379,13 @@ class ClientSession:
         """Deregister the instances of a crashed process. Return False if that has failed."""
         self.desired_state.note_crash(crash_at_exit())
         crashed = [each for each in self.desired_state if each.crash and each.session]
-        for desired in crashed if self._is_attached else ():
+        if not self._is_attached:
+            return not crashed
+        for desired in crashed:
             self.leave(desired)
         with suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_S):
-                for desired in crashed if self._is_attached else ():
+                for desired in crashed:
                     await self.ended(desired)
         return all(each.has_ended for each in crashed)
 
@@ -441,7 +443,7 @@ class ClientSession:
         if must_attach:
             self._is_attached = False
         desired = due.desired
-        if desired.error is not None and desired.has_ended:
+        if desired.error is not None:
             _log_end(desired)
         self._notify_waiters()
         if must_attach or self._is_careful or desired.version > desired.acknowledged:

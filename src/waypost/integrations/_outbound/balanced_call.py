@@ -37,7 +37,12 @@ from waypost.integrations._outbound.call_report import (
     observers,
     publish,
 )
-from waypost.integrations._outbound.call_request import CallRequest, HeaderItems, text_of
+from waypost.integrations._outbound.call_request import (
+    CallRequest,
+    HeaderItems,
+    KeyFunction,
+    text_of,
+)
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import REPORT_PAUSE_S, REPORTS_WAIT_S, Route
 from waypost.model import Instance, InstanceId
@@ -122,15 +127,10 @@ class BalancedCall(ABC, Generic[_R]):
         self.is_read = is_read
         pool = route.service.pool
         if router.key is not None:
-            self._read_request()
-        self.may_hedge: bool = (
-            is_idempotent
-            and router.max_attempts > 1
-            and router.hedge_s != inf
-            and len(pool.serving) > 1
-        )
-        if not (is_idempotent and router.max_attempts > 1) and len(pool.serving) > 1:
-            self.checks_age = True
+            self.key = self._affinity_key(router.key)
+        may_retry, has_choice = is_idempotent and router.max_attempts > 1, len(pool.serving) > 1
+        self.may_hedge: bool = may_retry and has_choice and router.hedge_s != inf
+        self.checks_age = has_choice and not may_retry
         if timeout_s is not None or router.deadline_s or router.attempt_timeout_s:
             self.ends_s = now_s + min(
                 router.deadline_s or inf, inf if timeout_s is None else timeout_s
@@ -145,12 +145,9 @@ class BalancedCall(ABC, Generic[_R]):
             self._report = CallReport(route.service.name)
             self._attempt_reports: dict[StartedCall, AttemptReport] = {}
 
-    def _read_request(self) -> None:
-        """Find the affinity key of the call."""
-        key = self.router.key
+    def _affinity_key(self, key: str | KeyFunction) -> AffinityKey | None:
         headers = {text_of(name).lower(): text_of(value) for name, value in self.headers()}
-        if key is not None:
-            self.key = headers.get(key) if isinstance(key, str) else key(self.describe(headers))
+        return headers.get(key) if isinstance(key, str) else key(self.describe(headers))
 
     @abstractmethod
     def headers(self) -> HeaderItems:

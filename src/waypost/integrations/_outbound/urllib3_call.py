@@ -9,7 +9,7 @@ from urllib3 import Timeout, exceptions
 from urllib3.connection import HTTPConnection
 
 from waypost._balance import Outcome, TrackedEndpoint
-from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
+from waypost._protocol.http_methods import SAFE_METHODS
 from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import urllib3_body
 from waypost.integrations._outbound.balanced_call import shorter
@@ -36,9 +36,8 @@ class Urllib3Call(SyncCall[_R]):
     ) -> None:
         # A generator or file body can only be read once, so a retry would silently send an empty
         # body.
-        is_idempotent = isinstance(body, _WHOLE_BODIES) and (
-            method in IDEMPOTENT_METHODS or router.may_repeat(method, target, headers)
-        )
+        is_whole = isinstance(body, _WHOLE_BODIES)
+        is_idempotent = is_whole and router.may_repeat(method, target, headers)
         self._parts = method, target, headers, body
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
