@@ -96,7 +96,7 @@ async def test_pipelined_requests_pause_until_the_client_reads(rest: RestHarness
     responses += await reader.read()
     writer.close()
 
-    completed = re.search(r'requests_total{[^}]*{service}"[^}]*"GET".* (\d+)', metrics)
+    completed = re.search(r'requests_total{[^}]*"GET"[^}]*{service}".* (\d+)', metrics)
     assert completed is not None
     assert int(completed[1]) < 100
     assert responses.count(b"HTTP/1.1 200 OK") == 100
