@@ -15,8 +15,6 @@ from click.core import ParameterSource
 from waypost._cli.terminal import warn
 from waypost._protocol.identities import WITHOUT_TOKEN
 
-_COMMON: Final = ("--server", "--data-dir", "--secret-file", "--json")
-
 
 class Needs(NamedTuple):
     """Each of ``terms`` has an effect only together with one of ``others``."""
@@ -33,13 +31,7 @@ class Excludes(NamedTuple):
     unless: str = ""
 
 
-class Alone(NamedTuple):
-    """No option has an effect together with one of ``terms``, except those of all commands."""
-
-    terms: str
-
-
-Rule = Needs | Excludes | Alone
+Rule = Needs | Excludes
 _ETCD: Final = (
     Needs("--etcd-prefix", "--etcd"),
     Needs("--etcd-password-file", "--etcd-user"),
@@ -72,7 +64,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--port --host --id --weight --tag --meta --ttl --check --mcp --a2a", "NAME"),
         Needs("--drain --linger --stop-signal --load-from", "NAME"),
     ),
-    "secure": (Alone("--back"),),
+    "secure": (Excludes("--back", "--enforce --anyway"),),
     "serve": (
         *_ETCD,
         Needs("--learner", "--data-dir"),
@@ -131,13 +123,9 @@ def _problems(context: click.Context, rules: tuple[Rule, ...]) -> Iterator[str]:
                 if not holding(rule.others):
                     needed = " or ".join(rule.others.split())
                     yield f"{term} requires {needed}. Add it, or remove {term}."
-                continue
-            if isinstance(rule, Alone):
-                others = [name for name in given if name not in (term, *_COMMON)]
-            else:
-                others = [] if holding(rule.unless) else holding(rule.others)
-            for other in others:
-                yield f"{other} has no effect with {term}. Remove one of them."
+            elif not holding(rule.unless):
+                for other in holding(rule.others):
+                    yield f"{other} has no effect with {term}. Remove one of them."
 
 
 def _given(context: click.Context) -> dict[str, object]:
