@@ -98,7 +98,7 @@ def init(**options: Any) -> int | None:
     """
     if not options["etcd"]:
         raise click.UsageError("Only a registry in etcd needs this command. Add --etcd URL.")
-    settings = etcd_settings(is_member=False, **options)
+    settings = etcd_settings(**options)
     require_server()
     from waypost._server.engine.etcd.log_setup import init_registry
     from waypost._server.interop.etcd.client import EtcdClient

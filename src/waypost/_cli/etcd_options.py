@@ -32,22 +32,13 @@ ETCD_OPTIONS: Final = (
 )
 
 
-def etcd_settings(
-    *, etcd: str | None, etcd_prefix: str, is_member: bool, **access: str | None
-) -> EtcdSettings:
+def etcd_settings(*, etcd: str | None, etcd_prefix: str, **access: str | None) -> EtcdSettings:
     """Build the etcd settings from the ``--etcd`` options.
 
     A cluster member may be given etcd credentials but no endpoints. The member uses those
     credentials if the cluster later switches to the etcd engine.
     """
     password_file = access.pop("etcd_password_file")
-    if any((*access.values(), password_file)) and not (etcd or is_member):
-        raise click.UsageError(
-            "The etcd credential options require --etcd URL, or --data-dir for a cluster member "
-            "that may switch to etcd later."
-        )
-    if access["etcd_user"] and not password_file:
-        raise click.UsageError("--etcd-user requires --etcd-password-file.")
     lines = Path(password_file).read_text("utf-8").splitlines() if password_file else []
     return EtcdSettings(
         endpoints=tuple(etcd.split(",")) if etcd else (),

@@ -35,6 +35,7 @@ Rule = Needs | Excludes
 _ETCD: Final = (
     Needs("--etcd-prefix", "--etcd"),
     Needs("--etcd-password-file", "--etcd-user"),
+    Needs("--etcd-user", "--etcd-password-file"),
     Needs("--etcd-key", "--etcd-cert"),
 )
 RULES: Final[dict[str, tuple[Rule, ...]]] = {
@@ -66,8 +67,14 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     ),
     "secure": (Excludes("--back", "--enforce --anyway"),),
     "serve": (
+        # A member may have etcd credentials, because its cluster can switch to etcd later.
+        Needs("--etcd-ca --etcd-cert --etcd-user", "--etcd --data-dir"),
         *_ETCD,
-        Needs("--learner", "--data-dir"),
+        Excludes("--etcd", "--data-dir --cluster --join"),
+        Needs("--etcd", "--name"),
+        Needs("--cluster --join --learner", "--data-dir"),
+        Excludes("--cluster", "--join"),
+        Needs("--backup-dir --secret-file --accept-data-loss", "--data-dir --etcd"),
         Needs("--backup-every", "--backup-dir"),
         Needs("--tls-cert", "--tls-key"),
         Needs("--tls-key", "--tls-cert"),

@@ -109,6 +109,8 @@ def test_rules_name_only_existing_options() -> None:
         ("run --linger 0 -- no-such-program", "--linger"),
         ("register a --port 1 --meta k=1 --meta k=2", "--meta"),
         ("secure --back --anyway", "--anyway"),
+        ("serve --backup-dir backups", "--backup-dir"),
+        ("serve --join 127.0.0.1:1", "--join"),
         ("serve --without dns,nacos --dns-forward 127.0.0.1", "--dns-forward"),
         ("list services --data-dir . --server 127.0.0.1:1", "--server"),
         ("sync diff --from consul://127.0.0.1:1 --hold 1s", "--hold"),

@@ -48,10 +48,10 @@ def test_node_with_a_secret_starts_only_after_cluster_init(
 @pytest.mark.parametrize(
     ("command", "why"),
     [
-        ("serve --etcd http://127.0.0.1:1", "Add --name"),
-        ("serve --name a --etcd http://127.0.0.1:1 --data-dir x", "Remove --data-dir"),
+        ("serve --etcd http://127.0.0.1:1", "requires --name"),
+        ("serve --name a --etcd http://127.0.0.1:1 --data-dir x", "--data-dir has no effect"),
         ("serve --name a --etcd 127.0.0.1:1", "Use http://host:port"),
-        ("serve --name a --etcd-user x", "require --etcd URL"),
+        ("serve --name a --etcd-user x", "requires --etcd or --data-dir"),
         ("serve --name a --etcd http://h:1 --etcd-user x", "--etcd-password-file"),
         ("cluster init", "Add --etcd URL"),
     ],

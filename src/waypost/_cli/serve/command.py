@@ -228,10 +228,10 @@ def serve(
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
     backup_dir, backup_every_s = others.pop("backup_dir"), others.pop("backup_every")
     silent_hold_ms = round(others.pop("silent_hold") * 1000)
-    access = etcd_settings(is_member=bool(data_dir), **etcd)
+    access = etcd_settings(**etcd)
     apis = api_arguments(**others)
     options = click.get_current_context().params
-    _refuse_contradictions(options)
+    _validate_values(options)
     if members:
         own_host, own_port = read_address(members[name])
         advertise = advertise or members[name]
@@ -320,45 +320,20 @@ def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
             return exits.CANNOT_LISTEN
 
 
-def _refuse_contradictions(options: dict[str, Any]) -> None:
-    """Raise ``click.UsageError`` if options conflict or a required companion option is missing."""
-    name, data_dir, members = options["name"], options["data_dir"], options["members"]
-    is_of_cluster = members or options["seeds"]
+def _validate_values(options: dict[str, Any]) -> None:
+    """Raise ``click.UsageError`` for the values that ``option_rules`` cannot check."""
+    name, members = options["name"], options["members"]
     if options["backup_every"] < 1:
         raise click.UsageError("--backup-every must be at least 1s.")
-    if options["backup_dir"] and not (data_dir or options["etcd"]):
-        raise click.UsageError(
-            "--backup-dir requires persistent storage, because an in-memory registry is empty "
-            "after each restart. Add --data-dir."
-        )
     # A node's event loop cannot start programs on Windows.
     if options["check_scripts"] and sys.platform == "win32":
         raise click.UsageError(
             "--check-scripts is not available on Windows. Use an HTTP, TCP or TTL check instead."
         )
-    if options["accept_data_loss"] and not data_dir and not options["etcd"]:
-        raise click.UsageError("--accept-data-loss requires --data-dir or --etcd.")
-    if options["etcd"] and (data_dir or is_of_cluster):
-        raise click.UsageError(
-            "--etcd stores all data in etcd. Remove --data-dir, --cluster and --join."
-        )
-    if options["etcd"] and not is_given("name"):
-        raise click.UsageError("Each node that uses --etcd needs a unique name. Add --name.")
-    if is_of_cluster and not data_dir:
-        raise click.UsageError("A cluster member must store its state on disk. Add --data-dir.")
-    if options["secret_file"] and not (data_dir or options["etcd"]):
-        raise click.UsageError(
-            "--secret-file requires a directory for the node's keys. Add --data-dir."
-        )
     if members and name not in members:
         raise click.UsageError(
             f"--cluster does not include this node, {name!r}. Set --name to one of "
             f"{', '.join(members)}."
-        )
-    if members and options["seeds"]:
-        raise click.UsageError(
-            "--cluster and --join are mutually exclusive. Use --cluster to bootstrap a new "
-            "cluster, or --join to join an existing one."
         )
 
 
