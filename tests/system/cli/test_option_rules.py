@@ -14,7 +14,7 @@ from waypost._cli.option_rules import RULES, names_of
 # Before you add an option here, follow it through every branch of its command, also when the
 # object that it changes already exists. Give it a rule if some other option can make it useless.
 REVIEWED = """
-serve: --config --name --host --native-port --http-port --insecure --cluster --join
+serve: --config --name --host --port --http-port --insecure --cluster --join
     --learner --engine --advertise --backup-dir --backup-every --dns-port --dns-ttl --dns-forward
     --datacenter --site --domain --keys-max --without --public-name --https-port
     --silent-hold --shut-out

@@ -102,7 +102,6 @@ def _address_text(text: str) -> str:
 )
 @click.option(
     "--port",
-    "--native-port",
     "native_port",
     type=PORT,
     default=NATIVE_PORT,

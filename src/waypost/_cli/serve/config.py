@@ -31,14 +31,12 @@ def configurable(command: click.Command) -> click.Command:
     )
     command.params.insert(0, config)
     for option in command.params:
-        option.envvar = [
-            f"WAYPOST_SERVE_{name.upper().replace('-', '_')}" for name in _names(option)
-        ]
+        option.envvar = [f"WAYPOST_SERVE_{_name(option).upper().replace('-', '_')}"]
     return command
 
 
-def _names(option: click.Parameter) -> list[str]:
-    return [name[2:] for name in option.opts if name.startswith("--")]
+def _name(option: click.Parameter) -> str:
+    return option.opts[-1].removeprefix("--")
 
 
 def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None:
@@ -62,7 +60,7 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
         given = tomllib.loads(path.read_text("utf-8-sig"))
     except (OSError, ValueError) as error:
         raise click.BadParameter(f"Cannot read {path} ({error}).") from None
-    options = {name: option for option in context.command.params[1:] for name in _names(option)}
+    options = {_name(option): option for option in context.command.params[1:]}
     context.default_map = {}
     for key, value in given.items():
         option = options.get(key.replace("_", "-"))
