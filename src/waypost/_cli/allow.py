@@ -308,10 +308,10 @@ async def _allow(
     if token:  # The user already has the token, so print a placeholder in its place.
         text = connection_string_for("TOKEN", server, state, namespace)
         more = f" Its clients connect with WAYPOST={text}"
-    _report(
+    output.print_event(
         f"Identity {request.name} is {changed}.{more}",
         changed,
-        request.name,
+        name=request.name,
         registry=connection_string_for("", server, state, namespace),
     )
     if is_hidden and delivery.file is not None:
@@ -337,10 +337,10 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> int:
         instances = output.count_text(count, "instance")
         click.confirm(f"Revoking {name} also deregisters its {instances}. Continue?", abort=True)
     state = await request_access(server, AccessRequest("revoke", name))
-    _report(
+    output.print_event(
         f"Revoked {name} and deregistered {output.count_text(state.outcome, 'instance')}.",
         "revoked",
-        name,
+        name=name,
         instances=state.outcome,
     )
     return exits.OK
@@ -400,13 +400,6 @@ def _deliver_token(
         deliver(token, delivery.file, {"name": name, "token": token})
     else:
         deliver(f"WAYPOST={text}", delivery.file, {"name": name, "waypost": text})
-
-
-def _report(words: str, event: str, name: str, **details: object) -> None:
-    if output.is_for_people():
-        echo(words)
-    else:
-        output.print_json({"event": event, "name": name, **details})
 
 
 def _print_state(state: AccessState) -> None:

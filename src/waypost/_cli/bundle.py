@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from waypost._cli import output
-from waypost._cli.terminal import echo, sentence, warn
+from waypost._cli.terminal import sentence, warn
 from waypost._client.admin import CONNECT_S
 from waypost._client.connection import ClientOrigin, open_connection
 from waypost._protocol import wire
@@ -43,10 +43,10 @@ def write_bundle(file: Path, seeds: Iterable[Address], registry: ConnectionStrin
         "nodes": nodes,
     }
     replace_private(file, msgspec.json.format(msgspec.json.encode(bundle)) + b"\n")
-    if output.is_for_people():
-        echo(f"Wrote {file} with {len(nodes)} of {len(nodes) + len(missing)} nodes.")
-    else:
-        output.print_json({"file": str(file), "nodes": list(nodes), "missing": missing})
+    output.print_result(
+        {"file": str(file), "nodes": list(nodes), "missing": missing},
+        f"Wrote {file} with {len(nodes)} of {len(nodes) + len(missing)} nodes.",
+    )
 
 
 async def _collect(

@@ -106,12 +106,12 @@ def init(**options: Any) -> int | None:
     async def create() -> None:
         with closing(EtcdClient(settings)) as client:
             is_new = await init_registry(client, settings.prefix)
-        if not output.is_for_people():
-            output.print_json({"prefix": settings.prefix, "created": is_new})
-        elif is_new:
-            echo(f"Created an empty registry under {settings.prefix}. You can start the nodes now.")
+        prefix = settings.prefix
+        if is_new:
+            words = f"Created an empty registry under {prefix}. You can start the nodes now."
         else:
-            echo(f"A registry already exists under {settings.prefix}. It was left unchanged.")
+            words = f"A registry already exists under {prefix}. It was left unchanged."
+        output.print_result({"prefix": prefix, "created": is_new}, words)
 
     return run(create(), "create the registry", options["etcd"])
 
@@ -351,15 +351,13 @@ def upgrade(server: str) -> int | None:
     async def send_request() -> None:
         await request_cluster(server, ClusterRequest("upgrade"))
         node, _ = await read_status(server)
-        is_mixed = len({build.version for build in node.builds.values()}) > 1
-        if is_mixed:
+        words = f"The cluster version is {node.cluster_version}."
+        if len({build.version for build in node.builds.values()}) > 1:
             listed = ", ".join(f"{name} runs {each.version}" for name, each in node.builds.items())
             warn(f"The nodes still run different builds ({listed}). Upgrade the remaining nodes.")
-        if output.is_for_people():
-            outcome = "" if is_mixed else " The upgrade is complete."
-            echo(f"The cluster version is {node.cluster_version}.{outcome}")
         else:
-            output.print_json({"cluster_version": node.cluster_version})
+            words += " The upgrade is complete."
+        output.print_result({"cluster_version": node.cluster_version}, words)
 
     return run(send_request(), "raise the cluster version", server)
 

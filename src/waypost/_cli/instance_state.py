@@ -12,7 +12,7 @@ from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.describe import details_of
 from waypost._cli.options import duration
 from waypost._cli.overrides import undo_command
-from waypost._cli.terminal import echo, warn
+from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._protocol.commands import Deregister
 from waypost._protocol.wire import Inspect, ServiceSummary
@@ -52,10 +52,12 @@ async def deregister(
     """
     if machine:
         await core_of(registry).remove_machine(machine)
-        _print(f"Deregistered the machine {machine}.", "deregistered", machine=machine)
+        output.print_event(f"Deregistered the machine {machine}.", "deregistered", machine=machine)
     elif instance_id:
         await registry.deregister(name, instance_id)
-        _print(f"Deregistered {name}/{instance_id}.", "deregistered", service=name, id=instance_id)
+        output.print_event(
+            f"Deregistered {name}/{instance_id}.", "deregistered", service=name, id=instance_id
+        )
     elif name:
         return await _forget_service(registry, name)
     else:
@@ -74,7 +76,7 @@ async def _forget_service(registry: "waypost.Registry", name: str) -> int:
         with suppress(UnknownService, UnknownInstance):
             await core_of(registry).write(Deregister(name, details.crashed_id, _NO_INCARNATION))
         details, words = await details_of(registry, name), f"Forgot the crash of {service}."
-    _print(words, "deregistered", service=service, state=details.health.state)
+    output.print_event(words, "deregistered", service=service, state=details.health.state)
     if details.health.state != "down":
         return exits.OK
     warn(
@@ -149,7 +151,7 @@ async def drain(
     for key in keys:
         await (registry.remove_override if overrides else registry.undrain)(*key)
         words = f"{'/'.join(key)} is no longer drained by an operator. It gets calls if healthy."
-        _print(words, "undrained", service=key[0], id=key[1])
+        output.print_event(words, "undrained", service=key[0], id=key[1])
     return exits.OK
 
 
@@ -190,7 +192,7 @@ async def _drain(
     drained = await registry.drain(name, instance_id, deadline, why=reason)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
     undo = undo_command(registry, await core_of(registry).full_name(name), instance_id)
-    _print(
+    output.print_event(
         f"Drained {name}/{instance_id}, {confirmation}. "
         "Clients that poll or cache, such as Spring, are not counted. "
         f"The drain outlasts a restart. Undo: {undo}",
@@ -214,10 +216,3 @@ async def _drain(
             "drain. If such a node is still running, the instance may get traffic for a short time."
         )
     return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK
-
-
-def _print(words: str, event: str, **details: object) -> None:
-    if output.is_for_people():
-        echo(words)
-    else:
-        output.print_json({"event": event, **details})

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
-from waypost._cli.terminal import visible, visible_json
+from waypost._cli.terminal import echo, visible, visible_json
 from waypost._protocol.diagnostics import ServiceState
 from waypost._protocol.durations import format_time_left
 from waypost._protocol.health_checks import CheckState, CheckStatus
@@ -76,6 +76,35 @@ def print_json(value: object) -> None:
     """Print a value as one line of JSON and flush stdout."""
     sys.stdout.write(visible_json(msgspec.json.encode(value).decode()) + "\n")
     sys.stdout.flush()
+
+
+def print_result(as_json: object, *lines: str) -> None:
+    """Print lines for people, or JSON for a program."""
+    if is_for_people():
+        echo(*lines)
+    else:
+        print_json(as_json)
+
+
+def print_event(words: str, event: str, **details: object) -> None:
+    """Print the change that a command has made."""
+    print_result({"event": event, **details}, words)
+
+
+def print_list(
+    as_json: object,
+    headings: Sequence[str],
+    rows: "Iterable[Sequence[str | Text]]",
+    *notes: str,
+    if_empty: str,
+) -> None:
+    """Print a table or JSON. Styled rows should be an iterator, so that JSON needs no ``rich``."""
+    if not is_for_people():
+        print_json(as_json)
+    elif listed := list(rows):
+        print_table(headings, listed, *notes)
+    else:
+        echo(if_empty)
 
 
 def print_instances(

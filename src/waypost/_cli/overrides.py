@@ -8,7 +8,7 @@ from msgspec.structs import replace
 import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command, in_namespace
-from waypost._cli.terminal import echo, warn
+from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._protocol.overrides import InstanceOverride
 from waypost.model import namespace_of
@@ -27,11 +27,8 @@ async def list_overrides(registry: "waypost.Registry", name: str) -> None:
     listed = await registry.overrides(name)
     if not name:
         listed = replace(listed, overrides=in_namespace(registry, listed.overrides))
-    if output.is_for_people():
-        lines = [override_text(registry, each) for each in listed.overrides]
-        echo(*lines or ["There are no overrides."])
-    else:
-        output.print_json(listed)
+    lines = [override_text(registry, each) for each in listed.overrides]
+    output.print_result(listed, *lines or ["There are no overrides."])
     if listed.has_more:
         warn("The list was too long and is incomplete. List the overrides of one service.")
 

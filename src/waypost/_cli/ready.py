@@ -10,7 +10,6 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import duration
-from waypost._cli.terminal import echo
 from waypost._client.lanes import name_in_lane
 from waypost._client.options import VERSION_VARIABLE
 from waypost._client.readiness import follow_readiness
@@ -80,7 +79,4 @@ async def _show(registry: "waypost.Registry", request: ReadyRequest, state: Read
                 why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
     if state in ("unhealthy", "canary", "rejected"):
         why += f" See 'waypost describe {request.service}'."
-    if output.is_for_people():
-        echo(why)
-    else:
-        output.print_json(ReadyStatus(state, why))
+    output.print_result(ReadyStatus(state, why), why)

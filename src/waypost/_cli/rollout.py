@@ -14,7 +14,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.options import duration, with_options
 from waypost._cli.output import styled
-from waypost._cli.terminal import echo, warn
+from waypost._cli.terminal import warn
 from waypost._client.rollouts import follow
 from waypost._protocol.durations import format_duration
 from waypost._protocol.rollout_plan import RolloutPlan
@@ -165,13 +165,9 @@ async def list_rollouts(registry: "waypost.Registry") -> None:
     """List the latest rollout of each service, beginning with the active ones."""
     listed = await registry.rollouts()
     listed = replace(listed, rollouts=in_namespace(registry, listed.rollouts))
-    if not output.is_for_people():
-        output.print_json(listed)
-    elif listed.rollouts:
-        headings = "SERVICE", "VERSION", "STATE", "STEP", "SHARE", "STARTED", "NOTE"
-        output.print_table(headings, map(_row, listed.rollouts))
-    else:
-        echo("There are no rollouts.")
+    headings = "SERVICE", "VERSION", "STATE", "STEP", "SHARE", "STARTED", "NOTE"
+    rows = map(_row, listed.rollouts)
+    output.print_list(listed, headings, rows, if_empty="There are no rollouts.")
     if listed.has_more:
         warn("The list was too long and is incomplete. Show the status of one service.")
 

@@ -33,45 +33,37 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     states |= {each.service: each.state for each in expected}
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
-    if not output.is_for_people():
-        output.print_json(
-            {
-                "revision": listed.revision,
-                "age_ms": age_ms,
-                "source": listed.source,
-                "services": [
-                    {
-                        "service": each.shown_service,
-                        "instances": each.instances,
-                        "pickable": each.pickable,
-                        "revision": each.revision,
-                        "state": states[each.service],
-                        "min_instances": minimums.get(each.service),
-                    }
-                    for each in summaries
-                ],
-            }
+    views = [
+        {
+            "service": each.shown_service,
+            "instances": each.instances,
+            "pickable": each.pickable,
+            "revision": each.revision,
+            "state": states[each.service],
+            "min_instances": minimums.get(each.service),
+        }
+        for each in summaries
+    ]
+    rows = (
+        (
+            each.shown_service,
+            output.state_text(states[each.service]),
+            str(each.instances),
+            str(each.pickable),
+            str(minimums.get(each.service, "-")),
+            output.time_text(each.since_ms) if each.since_ms else "-",
         )
-    elif not summaries:
-        echo(" ".join((f"No services are registered yet ({note}).", *namespace_notes(registry))))
-    else:
-        rows = [
-            (
-                each.shown_service,
-                output.state_text(states[each.service]),
-                str(each.instances),
-                str(each.pickable),
-                str(minimums.get(each.service, "-")),
-                output.time_text(each.since_ms) if each.since_ms else "-",
-            )
-            for each in summaries
-        ]
-        output.print_table(
-            ("SERVICE", "STATE", "INSTANCES", "USABLE", "MINIMUM", "LAST CHANGE"),
-            rows,
-            note,
-            *namespace_notes(registry),
-        )
+        for each in summaries
+    )
+    notes = namespace_notes(registry)
+    output.print_list(
+        {"revision": listed.revision, "age_ms": age_ms, "source": listed.source, "services": views},
+        ("SERVICE", "STATE", "INSTANCES", "USABLE", "MINIMUM", "LAST CHANGE"),
+        rows,
+        note,
+        *notes,
+        if_empty=" ".join((f"No services are registered yet ({note}).", *notes)),
+    )
     for health in expected:
         if health.cause and (health.pickable or health.service not in by_name):
             warn(f"{health.service} is {health.state}. {health.why}")
@@ -95,14 +87,14 @@ async def lanes(registry: "waypost.Registry") -> None:
         for service, lane in [split_lane(each.service)]
     )
     notes = namespace_notes(registry)
-    if not output.is_for_people():
-        fields = "lane", "service", "instances", "pickable"
-        output.print_json({"lanes": [dict(zip(fields, row, strict=True)) for row in rows]})
-    elif rows:
-        texts = [tuple(map(str, row)) for row in rows]
-        output.print_table(("LANE", "SERVICE", "INSTANCES", "USABLE"), texts, *notes)
-    else:
-        echo(" ".join(("No lane has an instance.", *notes)))
+    fields = "lane", "service", "instances", "pickable"
+    output.print_list(
+        {"lanes": [dict(zip(fields, row, strict=True)) for row in rows]},
+        ("LANE", "SERVICE", "INSTANCES", "USABLE"),
+        [tuple(map(str, row)) for row in rows],
+        *notes,
+        if_empty=" ".join(("No lane has an instance.", *notes)),
+    )
     for health in await _expected(registry, of_lanes=True):
         warn(f"{health.service} is {health.state}. {health.why}")
 
@@ -117,34 +109,24 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
     Exit codes: 0 success, 3 registry unavailable.
     """
     found = await registry.checks(name)
-    if not output.is_for_people():
-        output.print_json(
-            {
-                "service": name,
-                "revision": found.revision,
-                "count": found.count,
-                "checks": list(map(output.check_view, found.checks)),
-            }
+    views = list(map(output.check_view, found.checks))
+    rows = (
+        (
+            state.id or f"node {state.node}",
+            state.check.id,
+            output.status_text(state.status),
+            output.check_output(state),
         )
-    elif not found.checks:
-        echo(
-            f"{name!r} has no health checks. Add one with 'waypost register --check', or check "
-            "the name with 'waypost list services'."
-        )
-    else:
-        rows = [
-            (
-                state.id or f"node {state.node}",
-                state.check.id,
-                output.status_text(state.status),
-                output.check_output(state),
-            )
-            for state in found.checks
-        ]
-        note = (
-            f"revision {found.revision}, {len(rows)} of {output.count_text(found.count, 'check')}"
-        )
-        output.print_table(("INSTANCE", "CHECK", "STATUS", "LAST OUTPUT"), rows, note)
+        for state in found.checks
+    )
+    output.print_list(
+        {"service": name, "revision": found.revision, "count": found.count, "checks": views},
+        ("INSTANCE", "CHECK", "STATUS", "LAST OUTPUT"),
+        rows,
+        f"revision {found.revision}, {len(views)} of {output.count_text(found.count, 'check')}",
+        if_empty=f"{name!r} has no health checks. Add one with 'waypost register --check', or "
+        "check the name with 'waypost list services'.",
+    )
 
 
 @click.command(short_help="Show the status of a node.")

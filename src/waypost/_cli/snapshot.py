@@ -80,10 +80,10 @@ def save(file: Path, server: str, stale: bool) -> int:
     finally:
         with contextlib.suppress(OSError):
             part.unlink(missing_ok=True)
-    if output.is_for_people():
-        echo(f"Saved {file} ({output.size_text(found.bytes)}) with {_contents_text(contents)}.")
-    else:
-        output.print_json({"file": str(file), "bytes": found.bytes, "contents": contents})
+    output.print_result(
+        {"file": str(file), "bytes": found.bytes, "contents": contents},
+        f"Saved {file} ({output.size_text(found.bytes)}) with {_contents_text(contents)}.",
+    )
     return exits.OK
 
 

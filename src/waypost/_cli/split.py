@@ -86,13 +86,8 @@ async def list_splits(registry: "waypost.Registry") -> None:
     """List the splits of all services."""
     listed = await registry.splits()
     listed = msgspec.structs.replace(listed, splits=in_namespace(registry, listed.splits))
-    if not output.is_for_people():
-        output.print_json(listed)
-    elif listed.splits:
-        rows = ((each.service, shares_text(each.shares)) for each in listed.splits)
-        output.print_table(("SERVICE", "SHARES"), rows)
-    else:
-        echo("There are no splits.")
+    rows = ((each.service, shares_text(each.shares)) for each in listed.splits)
+    output.print_list(listed, ("SERVICE", "SHARES"), rows, if_empty="There are no splits.")
     if listed.has_more:
         warn("The list was too long and is incomplete. Show the split of one service.")
 

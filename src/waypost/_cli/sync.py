@@ -11,8 +11,8 @@ import click
 
 from waypost._cli import exits
 from waypost._cli.options import Word, duration, json_option
-from waypost._cli.output import is_for_people, print_json, print_table
-from waypost._cli.terminal import echo, is_writable
+from waypost._cli.output import is_for_people, print_json, print_list
+from waypost._cli.terminal import is_writable
 from waypost._client import signals
 
 if TYPE_CHECKING:
@@ -198,16 +198,13 @@ def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
         }
         for backend, step in steps
     ]
-    if not is_for_people():
-        print_json({"differences": rows})
-    elif not rows:
-        echo(if_none)
-    else:
-        shown = ("in", "action", "service", "address", "why")
-        counts = Counter(row["action"] for row in rows)
-        more = f" (showing the first {ROWS_MAX}; use --json to see all)" * (len(rows) > ROWS_MAX)
-        print_table(
-            ("REGISTRY", "ACTION", "SERVICE", "ADDRESS", "REASON"),
-            [[row[name] for name in shown] for row in rows[:ROWS_MAX]],
-            ", ".join(f"{action}: {count}" for action, count in counts.items()) + more,
-        )
+    shown = ("in", "action", "service", "address", "why")
+    counts = Counter(row["action"] for row in rows)
+    more = f" (showing the first {ROWS_MAX}; use --json to see all)" * (len(rows) > ROWS_MAX)
+    print_list(
+        {"differences": rows},
+        ("REGISTRY", "ACTION", "SERVICE", "ADDRESS", "REASON"),
+        [[row[name] for name in shown] for row in rows[:ROWS_MAX]],
+        ", ".join(f"{action}: {count}" for action, count in counts.items()) + more,
+        if_empty=if_none,
+    )

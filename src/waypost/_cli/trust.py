@@ -176,26 +176,24 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
 
 async def _list(server: str) -> int:
     rules = (await request_access(server, AccessRequest("list"))).rules
-    if output.is_for_people():
-        rows = [
-            [r.name, r.issuer, r.audience, " ".join(map("=".join, r.globs)), grants_text(r.grants)]
-            for r in rules
-        ]
-        output.print_table(("NAME", "ISSUER", "AUDIENCE", "CLAIMS", "PERMISSIONS"), rows, "")
-    else:
-        asdict = msgspec.structs.asdict
-        output.print_json({"rules": [asdict(r) | {"grants": asdict(r.grants)} for r in rules]})
+    rows = [
+        [r.name, r.issuer, r.audience, " ".join(map("=".join, r.globs)), grants_text(r.grants)]
+        for r in rules
+    ]
+    asdict = msgspec.structs.asdict
+    output.print_list(
+        {"rules": [asdict(r) | {"grants": asdict(r.grants)} for r in rules]},
+        ("NAME", "ISSUER", "AUDIENCE", "CLAIMS", "PERMISSIONS"),
+        rows,
+        if_empty="There are no trust rules.",
+    )
     return exits.OK
 
 
 async def _remove(server: str, name: str) -> int:
     ended = (await request_access(server, AccessRequest("distrust", name))).ended
-    if output.is_for_people():
-        echo(f"Removed the trust rule {name}, which ended {_ended_text(ended)}.")
-    else:
-        output.print_json(
-            {"event": "removed", "name": name, "ended": msgspec.structs.asdict(ended)}
-        )
+    words = f"Removed the trust rule {name}, which ended {_ended_text(ended)}."
+    output.print_event(words, "removed", name=name, ended=msgspec.structs.asdict(ended))
     return exits.OK
 
 

@@ -20,7 +20,6 @@ from waypost._cli.options import json_option, namespace_option, server_option
 from waypost._cli.report.line_reader import LineReader
 from waypost._cli.report.log_counts import AGE_S_MAX, LogCounts
 from waypost._cli.serve.log import OneLine, Unhindered, write_now
-from waypost._cli.terminal import echo
 from waypost._client.core import ClientCore
 from waypost._client.registry import core_of
 from waypost._client.signals import STOP, on_signals
@@ -178,8 +177,6 @@ class _Reporter:
 
     def _print_summary(self) -> None:
         lines = self._counts.lines
-        if output.is_for_people():
-            kinds = ", ".join(f"{count} {kind}" for kind, count in lines.items())
-            echo(f"Lines: {kinds}. Attempts that could not be sent: {self._unsent}.")
-        else:
-            output.print_json({"event": "ended", "lines": lines, "unsent": self._unsent})
+        kinds = ", ".join(f"{count} {kind}" for kind, count in lines.items())
+        words = f"Lines: {kinds}. Attempts that could not be sent: {self._unsent}."
+        output.print_event(words, "ended", lines=lines, unsent=self._unsent)
