@@ -111,7 +111,7 @@ class _Supervisor:
         self._env = env
         self._mask = mask
         self._is_socket_activated = os.environ.get("LISTEN_PID") == str(os.getppid())
-        self._program: subprocess.Popen[bytes] | None = None
+        self._program: subprocess.Popen[bytes]
         self._is_running = False
         self._kill_at: float | None = None
         self._terminal = -1
@@ -126,8 +126,9 @@ class _Supervisor:
         signal.set_wakeup_fd(waking.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
-        is_over = False
-        while not is_over:
+        if self._wrapper.recv(1) != bytes([START]) or not self._start():
+            return
+        while self._reap():
             sources = [woken, self._wrapper] if self._has_wrapper else [woken]
             ready, _, _ = select.select(sources, [], [], self._time_left())
             if woken in ready:
@@ -138,8 +139,7 @@ class _Supervisor:
                 # Send SIGKILL on every iteration of the loop. Killing a process orphans its
                 # children, which the supervisor then adopts and must kill too.
                 self._send_to_all(signal.SIGKILL)
-            is_over = not self._reap() and not (self._has_wrapper and self._program is None)
-        if sys.platform != "linux" and self._program is not None:
+        if sys.platform != "linux":
             _send(os.killpg, self._program.pid, signal.SIGTERM)
 
     def _time_left(self) -> float | None:
@@ -152,13 +152,10 @@ class _Supervisor:
         except ConnectionError:
             received = b""
         for byte in received:
-            if byte == START:
-                self._start()
-            elif byte == signal.SIGKILL:
+            if byte == signal.SIGKILL:
                 self._kill_at = 0.0
-            elif self._program is not None and (
-                byte in (signal.SIGTSTP, signal.SIGCONT)
-                or (byte == signal.SIGINT and self._is_running and self._has_terminal(os.getpgrp()))
+            elif byte in (signal.SIGTSTP, signal.SIGCONT) or (
+                byte == signal.SIGINT and self._is_running and self._has_terminal(os.getpgrp())
             ):
                 # A terminal sends these signals to the whole process group, so shells and
                 # launchers such as uv do not forward them.
@@ -172,7 +169,8 @@ class _Supervisor:
             self._send(signal.SIGCONT)
             self._kill_at = time.monotonic() + END_S_MAX
 
-    def _start(self) -> None:
+    def _start(self) -> bool:
+        """Start the program, and return False if it cannot be run."""
         with contextlib.suppress(OSError):
             self._terminal = os.open("/dev/tty", os.O_RDONLY)
         os.environ.update(self._env)
@@ -185,10 +183,10 @@ class _Supervisor:
             )
         except OSError as error:
             self._report(f"failed {error.errno}")
-            self._has_wrapper = False
-            return
+            return False
         self._is_running = True
         self._report("started")
+        return True
 
     def _prepare(self) -> None:
         """Set up the program's process between fork and exec."""
@@ -202,7 +200,7 @@ class _Supervisor:
 
         If the main process has exited, send the signal to its remaining descendants instead.
         """
-        if self._program is not None and self._is_running:
+        if self._is_running:
             _send(os.kill, self._program.pid, number)
         else:
             self._send_to_all(number)
@@ -210,7 +208,7 @@ class _Supervisor:
     def _send_to_all(self, number: int) -> None:
         for pid in _children():
             _send(os.kill, pid, number)
-        if sys.platform != "linux" and self._program is not None:
+        if sys.platform != "linux":
             _send(os.killpg, self._program.pid, number)
 
     def _reap(self) -> bool:
@@ -225,7 +223,7 @@ class _Supervisor:
                 continue
             if pid == 0:
                 break
-            if self._program is None or pid != self._program.pid:
+            if pid != self._program.pid:
                 continue
             if os.WIFSTOPPED(ended):
                 self._on_suspended(pid, os.WSTOPSIG(ended))
