@@ -177,29 +177,22 @@ class Provider:
         )
         signalled = asyncio.create_task(self._signals.get())
         crash = ""
-        while True:
-            waiting: set[asyncio.Future[Any]] = {signalled}
-            if self._program is not None:
-                waiting.add(self._program.ended)
-            if self._program is None or not task.done():
-                waiting.add(task)
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            if self._program is not None and self._program.ended.done():
-                if signalled.done() or not self._signals.empty():
-                    warn(_ENDED_EARLY)
-                else:
-                    crash = self._program.crash
-                    await self._finish_attempt()
-                break
-            if signalled.done():
+        waiting: set[asyncio.Future[Any]] = {signalled, task}
+        if self._program is not None:
+            waiting.add(self._program.ended)
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        if self._program is not None and self._program.ended.done():
+            if signalled.done() or not self._signals.empty():
+                warn(_ENDED_EARLY)
+            else:
+                crash = self._program.crash
                 await self._finish_attempt()
-                await _cancelled(task)
-                await self._wind_down(registry, signalled.result())
-                break
-            if self._program is None:
-                # The task has finished, because the registration was either permanent or failed.
-                return task.result()
-            task.result()
+        elif signalled.done():
+            await self._finish_attempt()
+            await _cancelled(task)
+            await self._wind_down(registry, signalled.result())
+        else:  # Without a program, the task ends if the registration is permanent or has failed.
+            return task.result()
         signalled.cancel()
         await _cancelled(task)
         if self._registration is not None:
