@@ -2,11 +2,9 @@
 
 import asyncio
 import contextlib
-import sys
-import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import click
 
@@ -26,9 +24,6 @@ if TYPE_CHECKING:
         EpochReport,
         SnapshotFile,
     )
-
-_PROGRESS_EVERY_S: Final = 0.1
-"""The minimum time between progress updates, to avoid flooding the terminal."""
 
 
 @click.group(short_help="Save, inspect and restore backups.")
@@ -88,22 +83,11 @@ def save(file: Path, server: str, stale: bool) -> int:
 
 
 async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
-    """Write the chunks to a file and fsync it, showing progress if stderr is a terminal."""
-    is_shown = not output.is_json_chosen() and sys.stderr.isatty()
-    written, began = 0, time.monotonic()
-    shown_at = began
     with path.open("wb") as file:
         async for chunk in chunks:
-            written += file.write(chunk)
-            now = time.monotonic()
-            if is_shown and now - shown_at >= _PROGRESS_EVERY_S:
-                shown_at = now
-                rate = output.size_text(int(written / (now - began)))
-                click.echo(f"\r{output.size_text(written)}, {rate}/s \x1b[K", nl=False, err=True)
+            file.write(chunk)
         file.flush()
         sync_file(file.fileno())
-    if is_shown:
-        click.echo("\r\x1b[K", nl=False, err=True)
 
 
 @snapshot.command()
