@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -215,7 +215,8 @@ def _print_directory(found: "DirectoryContents") -> None:
     if found.whole is not None:
         rows += _contents_rows("including uncommitted entries", found.whole)
     if found.unreadable:
-        rows.append(("unreadable entries", ", ".join(_ranges(found.unreadable))))
+        span = f"from entry {found.unreadable[0]} to {found.unreadable[-1]}"
+        rows.append(("unreadable entries", f"{len(found.unreadable)}, {span}"))
     if found.is_suspect:
         rows.append(("warning", "Acknowledged writes or votes may be missing."))
     notes = list(found.damage)
@@ -267,14 +268,3 @@ def _contents_text(contents: "Contents") -> str:
     counts = usual | {noun: count for noun, count in rare.items() if count}
     listed = ", ".join(output.count_text(count, noun) for noun, count in counts.items())
     return f"{listed} as of revision {contents.revision}"
-
-
-def _ranges(numbers: list[int]) -> Iterator[str]:
-    """Yield the sorted numbers as text, collapsing consecutive numbers into ranges."""
-    first = 0
-    for at, number in enumerate(numbers, 1):
-        if at == len(numbers) or numbers[at] != number + 1:
-            yield (
-                f"{numbers[first]}" if numbers[first] == number else f"{numbers[first]} to {number}"
-            )
-            first = at
