@@ -139,11 +139,7 @@ def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
                 "they are evicted. Check their connection to the registry."
             )
     if unserved := [version for version in wanted if version not in usable]:
-        effect = "The other versions receive that share"
-        if unserved == wanted:
-            effect = "Calls ignore the split"
-            if any(count and version not in usable for version, count in healthy.items()):
-                effect = f"Calls go to version {_either(usable)}"
+        effect = f"Calls go to version {_either(usable)}" if usable else "Calls fail"
         warn(
             f"No healthy instance has version {_either(unserved)}. {effect} until "
             f"one does. The registered versions are {', '.join(map(repr, sorted(healthy)))}."

@@ -39,9 +39,9 @@ def test_mistyped_version_or_service_causes_a_warning(
     every = cli.run("split", "payments", "2.15=100", server=server)
     service = cli.run("split", "paymnets", "2.14=100", server=server)
 
-    assert "'2.51'. The other versions receive that share" in some.err
+    assert "'2.51'. Calls go to version '2.14' until" in some.err
     assert "The registered versions are '2.14', '2.15'." in some.err
-    assert "'2.15'. Calls ignore the split" in every.err
+    assert "'2.15'. Calls go to version '2.14' until" in every.err
     assert "has no instances. Did you mean 'payments'?" in service.err
 
 
