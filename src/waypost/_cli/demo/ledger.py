@@ -58,9 +58,7 @@ class LedgerWriter:
 
         Only gaps that end after the time ``since`` are considered.
         """
-        earlier = [at for at in self._times if at <= since][-1:]
-        times = [*earlier, *(at for at in self._times if at > since)]
-        return max((b - a for a, b in pairwise(times)), default=0.0)
+        return max((b - a for a, b in pairwise(self._times) if b > since), default=0.0)
 
     async def _write_all(self) -> None:
         began = time.monotonic()

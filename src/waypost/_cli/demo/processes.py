@@ -60,12 +60,7 @@ class DemoProcesses:
 
     async def start_registry(self, *options: str, name: str = "local") -> DemoProcess:
         """Start a node, reusing its data directory if it has run before."""
-        ports = [
-            word
-            for option in ("--port", "--http-port", "--dns-port")
-            if option not in options
-            for word in (option, "0")
-        ]
+        ports = "--port", "0", "--http-port", "0", "--dns-port", "0"  # A later option wins.
         data = ["--name", name, "--data-dir", str(self._directory / f"data-{name}")]
         return await self.start_program(
             name, "waypost", "serve", "--quiet", *ports, *data, *options
