@@ -264,10 +264,9 @@ class Reconciler:
         before, service.prepared, service.unusable = service.prepared, {}, []
         for key, entry in self._source.services.get(name, {}).items():
             known = before.get(key)
-            is_same = known is not None and (known.original is entry or known.original == entry)
             if entry.problem:
                 service.unusable.append(entry)
-            elif known is not None and is_same and known.copy.spelling == spelling:
+            elif known is not None and known.original == entry and known.copy.spelling == spelling:
                 service.prepared[key] = known
             elif self._target.name not in entry.path:
                 service.prepared[key] = self._prepare(entry, spelling)
