@@ -55,10 +55,8 @@ def parse_local_time(text: str) -> int:
         raise click.BadParameter(error.message) from None
 
 
-def pair(value: str | tuple[str, str]) -> tuple[str, str]:
+def pair(value: str) -> tuple[str, str]:
     """Split ``KEY=VALUE`` at the first equals sign."""
-    if isinstance(value, tuple):
-        return value
     key, equals, rest = value.partition("=")
     if not (key and equals):
         raise click.BadParameter(f"Expected KEY=VALUE, but got {value!r}.")
