@@ -564,8 +564,7 @@ async def deregister_service(call: Call) -> BufferedResponse:
 async def service_maintenance(call: Call) -> BufferedResponse:
     """Enable or disable maintenance mode for a service."""
     is_on, reason = _enable(call, "service")
-    if not call.rest:
-        raise ConsulError(400, "Missing service ID")
+    call.require_rest("service ID")
     record = await _require_record(call)
     instance = record.instance
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"

@@ -101,6 +101,11 @@ class Call(msgspec.Struct):
             request.namespace, address, client.agent, is_local,
         )  # fmt: skip
 
+    def require_rest(self, what: str) -> None:
+        """Raise Consul's error unless the path ends with ``what``, such as a service name."""
+        if not self.rest:
+            raise ConsulError(400, f"Missing {what}")
+
     def full_key(self, name: str) -> str:
         """Return the full name of the client's key, prefix, lock session or event."""
         return full_key(name, self.namespace)

@@ -110,8 +110,7 @@ def _respelled(call: Call, service: str, listed: str) -> str:
 
 async def service(call: Call) -> Response:
     """List the instances of a service, each merged with its node into one flat object."""
-    if not call.rest:
-        raise ConsulError(400, "Missing service name")
+    call.require_rest("service name")
     test = flat_test(call.query, call.filter(FLAT_FIELDS))
     index, name, sites = await call.read_service(service_of(call.rest, call.namespace))
     lookup = Lookup(call, name, sites, CatalogView.catalog_entry)
@@ -167,9 +166,8 @@ async def _on_node(
     call: Call, test: Test | None
 ) -> tuple[dict[str, Any] | None, Iterable[tuple[str, msgspec.Raw]]]:
     """Return the requested node, or None if it is unknown, and its matching services by id."""
+    call.require_rest("node name")
     name, view = call.rest, call.view()
-    if not name:
-        raise ConsulError(400, "Missing node name")
     records = await call.state.listed_on(name)
     if not records and not call.state.has_node(name):
         return None, ()

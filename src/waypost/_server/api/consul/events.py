@@ -15,7 +15,6 @@ from waypost._protocol.commands import FireEvent
 from waypost._protocol.key_names import short_key
 from waypost._server.api.consul.blocking_queries import EventsTopic
 from waypost._server.api.consul.call import Call, encode_array
-from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.events import UserEvent
@@ -37,8 +36,7 @@ class EventView(msgspec.Struct, rename="pascal", frozen=True):
 async def fire(call: Call) -> BufferedResponse:
     """Fire an event."""
     call.check_datacenter()
-    if not call.rest:
-        raise ConsulError(400, "Missing name")
+    call.require_rest("name")
     query = call.query
     event = FireEvent(
         str(uuid.uuid4()),

@@ -12,7 +12,6 @@ from waypost._server.api.consul.catalog_view import (
     check,
     has_meta,
 )
-from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import (
     CHECK_FIELDS,
     ENTRY_FIELDS,
@@ -86,9 +85,8 @@ async def checks(call: Call) -> Response:
 
 async def state(call: Call) -> Response:
     """List all checks with the requested status."""
+    call.require_rest("check state")
     wanted = call.rest
-    if not wanted:
-        raise ConsulError(400, "Missing check state")
     test = _check_test(call)
     index = await call.read(call.state.checks)
     if wanted not in _STATES:  # An unknown status matches no check.
@@ -151,6 +149,5 @@ async def _array(first: list[_Encoded], others: list[_Encoded]) -> list[bytes]:
 
 
 def _name(call: Call) -> str:
-    if not call.rest:
-        raise ConsulError(400, "Missing service name")
+    call.require_rest("service name")
     return service_of(call.rest, call.namespace)

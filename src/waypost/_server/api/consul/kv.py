@@ -117,8 +117,7 @@ async def delete(call: Call) -> BufferedResponse:
 
 
 def _key_of(call: Call) -> str:
-    if not call.rest:
-        raise ConsulError(400, "Missing key name")
+    call.require_rest("key name")
     return call.full_key(call.rest)
 
 

@@ -22,8 +22,7 @@ async def leave(call: Call) -> BufferedResponse:
 
 async def force_leave(call: Call) -> BufferedResponse:
     """Remove a machine and its services at once, as Consul does with ``prune``."""
-    if not call.rest:
-        raise ConsulError(400, "Missing node name")
+    call.require_rest("node name")
     try:
         await call.features.agents.machines.leave(AgentReport(call.rest, ""))
     except UnknownNode as error:

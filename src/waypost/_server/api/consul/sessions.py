@@ -158,8 +158,7 @@ async def info(call: Call) -> BufferedResponse:
 
 
 async def of_node(call: Call) -> Response:
-    if not call.rest:
-        raise ConsulError(400, "Missing node name")
+    call.require_rest("node name")
     return await listing(call, call.rest)
 
 
@@ -182,8 +181,7 @@ async def listing(call: Call, node: str | None = None) -> Response:
 
 
 def _id_of(call: Call) -> str:
-    if not call.rest:
-        raise ConsulError(400, "Missing session")
+    call.require_rest("session")
     return call.full_key(call.rest)
 
 
