@@ -423,7 +423,7 @@ async def health_by_name(call: Call) -> BufferedResponse:
 
 
 async def _keyed_by(
-    call: Call, field: str, groups: Iterable[list[dict[str, Any]]], test: Test | None
+    call: Call, field: str, groups: Iterable[list[dict[str, Any]]], test: Test
 ) -> Response:
     """Respond with the entries that pass the test, as an object that is sorted by ``field``."""
     keyed: dict[str, msgspec.Raw] = {}

@@ -19,7 +19,7 @@ from waypost._server.api.consul.blocking_queries import DigestTable, Topic
 from waypost._server.api.consul.bodies import decode
 from waypost._server.api.consul.catalog_view import CatalogView
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.consul.filters import Test, parse
+from waypost._server.api.consul.filters import Test, match_all, parse
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Response, compacted, response_of
@@ -294,13 +294,13 @@ class Call(msgspec.Struct):
         """Return a view that renders the current catalog in Consul's JSON format."""
         return self.state.view(self.namespace)
 
-    def filter(self, fields: Mapping[str, Any]) -> Test | None:
-        """Compile the request's ``filter`` parameter, or return None if there is no filter.
+    def filter(self, fields: Mapping[str, Any]) -> Test:
+        """Compile the request's ``filter`` parameter, or return ``match_all`` if it has none.
 
         ``fields`` lists the fields that the filter may refer to.
         """
         expression = self.query.one("filter")
-        return parse(expression, fields) if expression.strip() else None
+        return parse(expression, fields) if expression.strip() else match_all
 
     def reply(self, value: Any, index: Revision) -> BufferedResponse:
         """Build the JSON response to a read, including the index headers."""

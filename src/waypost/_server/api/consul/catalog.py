@@ -42,6 +42,7 @@ from waypost._server.api.consul.filters import (
     Test,
     flat_test,
     has_pairs,
+    match_all,
     wanted_meta,
 )
 from waypost._server.api.consul.lookups import Lookup
@@ -67,7 +68,7 @@ async def services(call: Call) -> Response:
     """List all services with their tags."""
     note_listing()
     test = call.filter(FLAT_FIELDS)
-    if test is not None or wanted_meta(call.query):
+    if test is not match_all or wanted_meta(call.query):
         index = await call.read(call.state.checks)
         build = partial(_matching_services, call, flat_test(call.query, test))
         return await call.reply_shared(index, build, call.state.checks)
@@ -124,7 +125,7 @@ async def nodes(call: Call) -> Response:
     async def build() -> list[bytes]:
         view, meta = call.view().nodes, wanted_meta(call.query)
         return await encode_array(
-            each if has_pairs(each["Meta"], meta) and (test is None or test(each)) else None
+            each if has_pairs(each["Meta"], meta) and test(each) else None
             for each in starmap(view.shown, await view.all())
         )
 
@@ -163,7 +164,7 @@ async def node_services(call: Call) -> Response:
 
 
 async def _on_node(
-    call: Call, test: Test | None
+    call: Call, test: Test
 ) -> tuple[dict[str, Any] | None, Iterable[tuple[str, msgspec.Raw]]]:
     """Return the requested node, or None if it is unknown, and its matching services by id."""
     call.require_rest("node name")
@@ -175,7 +176,7 @@ async def _on_node(
     found = [
         (each["ID"], msgspec.Raw(encode_json(each)))
         async for each in cooperatively(chain(own, map(view.service, records)))
-        if test is None or test(each)
+        if test(each)
     ]
     owner = min(records, key=partial(rank_of, call.reads.catalog), default=None)
     node = view.nodes.shown(name, "" if owner is None else owner.instance.host)

@@ -29,6 +29,7 @@ from waypost._protocol.name_caches import name_cache
 from waypost._protocol.offers import Offers
 from waypost._protocol.overrides import WHY_OPERATOR, is_maintenance
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
+from waypost._server.api.consul.filters import has_pairs
 from waypost._server.api.consul.names import (
     extras_of,
     node_of,
@@ -146,8 +147,7 @@ class NodesView:
 def has_meta(catalog: CatalogReader, name: NodeName, wanted: Mapping[str, str]) -> bool:
     """Return True if a node's metadata contains all the given pairs."""
     entry = catalog.nodes.entries.get(name)
-    meta = {} if entry is None else entry.meta
-    return all(meta.get(key) == value for key, value in wanted.items())
+    return has_pairs({} if entry is None else entry.meta, wanted)
 
 
 def rank_of(catalog: CatalogReader, record: Record) -> int:

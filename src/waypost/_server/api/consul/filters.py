@@ -391,19 +391,24 @@ def _filter_error(why: str) -> ConsulError:
     return ConsulError(400, f"Failed to create boolean expression evaluator: {why}")
 
 
-def entry_test(query: ConsulQuery, test: Test | None) -> Test:
+def match_all(_: Datum) -> bool:
+    """Accept every entry, as a request without a filter does."""
+    return True
+
+
+def entry_test(query: ConsulQuery, test: Test) -> Test:
     """Return a test of a ``health/service`` entry for the tags, node metadata and filter."""
     return _narrowed(query, test, lambda e: (e["Service"]["Tags"], e["Node"]["Meta"]))
 
 
-def flat_test(query: ConsulQuery, test: Test | None) -> Test:
+def flat_test(query: ConsulQuery, test: Test) -> Test:
     """Return a test of a ``catalog/service`` entry for the tags, node metadata and filter."""
     return _narrowed(query, test, lambda e: (e["ServiceTags"], e["NodeMeta"]))
 
 
 def _narrowed(
     query: ConsulQuery,
-    test: Test | None,
+    test: Test,
     tags_and_meta: Callable[[Datum], tuple[Iterable[str], Mapping[str, str]]],
 ) -> Test:
     # Waypost does not support cluster peering, so a query for a peer cluster returns no instances.
@@ -417,7 +422,7 @@ def _narrowed(
         return (
             (not tags or tags <= {tag.lower() for tag in its_tags})
             and has_pairs(its_meta, meta)
-            and (test is None or test(entry))
+            and test(entry)
         )
 
     return matches

@@ -134,9 +134,7 @@ def _check_test(call: Call) -> Test:
     """Return a test of a check for the ``node-meta`` parameters and the filter."""
     test, meta = call.filter(CHECK_FIELDS), wanted_meta(call.query)
     reads = call.reads
-    return lambda check: (
-        (not meta or has_meta(reads.catalog, check["Node"], meta)) and (test is None or test(check))
-    )
+    return lambda check: (not meta or has_meta(reads.catalog, check["Node"], meta)) and test(check)
 
 
 def _encoded(checks: Iterable[Datum], test: Test) -> list[_Encoded]:
