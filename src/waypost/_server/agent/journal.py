@@ -129,7 +129,7 @@ def entry_of(path: str, request: Request) -> Entry | None:
         return Entry("service", wanted(decode(request.body, ServiceForm)).service_id, request)
     if path == "check/register":
         form = decode(request.body, CheckForm)
-        return Entry("check", form.checkid or form.id or form.name, request)
+        return Entry("check", form.check_id, request)
     if path == "maintenance":
         return _maintenance("", request)
     noun, verb, subject, *_ = [*path.split("/", 2), "", ""]

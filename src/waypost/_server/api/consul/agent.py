@@ -520,7 +520,7 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
     commands = [*_node_commands(agent, address), register := Register(instance)]
     given: set[str] = set()
     for check_id, form in forms:
-        name = form.name or f"Service '{want.form.name or want.form.service}' check"
+        name = form.name or f"Service '{want.form.service_name}' check"
         check = _probed_check(call, agent, form, check_id, name)
         held = known.get(check.id)
         # A check id that the client chose may already belong to another service on the node, so
@@ -743,7 +743,7 @@ async def register_check(call: Call) -> BufferedResponse:
         if record is None:
             raise ConsulError(404, f'ServiceID "{form.serviceid[:200]}" does not exist')
         service, instance_id, node = record.instance.service, record.instance.id, ""
-    check_id = form.checkid or form.id or form.name
+    check_id = form.check_id
     check = _probed_check(call, agent, form, check_id, form.name)
     commands: list[Command] = []
     if node and not (agent.is_server or agent.is_registered):

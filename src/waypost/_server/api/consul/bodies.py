@@ -265,6 +265,11 @@ class CheckForm(msgspec.Struct):
     """
 
     @property
+    def check_id(self) -> str:
+        """The id of a check that is registered apart from its service."""
+        return self.checkid or self.id or self.name
+
+    @property
     def is_empty(self) -> bool:
         """True if no field is set. Some clients send an empty check to mean "no check"."""
         spans = [name.lower() for name in _SPANS]
@@ -594,6 +599,14 @@ class ServiceForm(msgspec.Struct):
     proxy: Any = None
     connect: ConnectForm | None = None
 
+    @property
+    def service_name(self) -> str:
+        return self.name or self.service
+
+    @property
+    def service_id(self) -> str:
+        return self.id or self.service_name
+
 
 class WantedService(msgspec.Struct, frozen=True):
     """A service definition that has been validated, except for checks that require the catalog."""
@@ -607,8 +620,6 @@ class WantedService(msgspec.Struct, frozen=True):
     @property
     def port(self) -> int:
         """The service's port, or its default port if it has several."""
-        if not self.form.ports:
-            return self.form.port
         return next((each.port for each in self.form.ports if each.default), self.form.port)
 
     def instance(self, instance_id: str, node: str, node_address: str) -> Instance:
@@ -678,7 +689,7 @@ def _are_weights(form: ServiceForm) -> bool:
 def wanted(form: ServiceForm, namespace: str = "") -> WantedService:
     """Validate a service definition, raising the same errors as Consul where possible."""
     form = _with_own_weights(form)
-    name = form.name or form.service
+    name = form.service_name
     if not name:
         raise ConsulError(400, "Missing service name")
     if form.address in _UNSPECIFIED_ADDRESSES:
@@ -701,7 +712,7 @@ def wanted(form: ServiceForm, namespace: str = "") -> WantedService:
         service = validate_service(name := full_name(name, namespace))
     except Invalid as error:
         raise ConsulError(400, f"Invalid service: {error.message}") from None
-    return WantedService(name, service, form.id or form.name or form.service, form)
+    return WantedService(name, service, form.service_id, form)
 
 
 def _is_in_mesh(form: ServiceForm) -> bool:

@@ -222,11 +222,10 @@ async def register(call: Call) -> BufferedResponse:
         raise ConsulError(400, "Must provide address if SkipNodeUpdate is not set")
     if form.id and not is_uuid(form.id):
         raise ConsulError(400, f"Bad node ID: {form.id[:80]!r} is not a UUID")
-    if (service := form.service) is None:
+    if form.service is None:
         await _register(call, form)
     else:
-        service_id = service.id or service.service or service.name
-        await call.in_turn(form.node, service_id, partial(_register, call, form))
+        await call.in_turn(form.node, form.service.service_id, partial(_register, call, form))
     return call.plain(True)
 
 
@@ -308,7 +307,7 @@ async def _check_commands(
     Check ids are unique per node, so the check is removed from any previous owner that the client
     may change.
     """
-    check_id = form.checkid or form.id or form.name
+    check_id = form.check_id
     if not check_id:
         raise ConsulError(400, "The check needs a CheckID or a Name.")
     service, instance, of_node = "", "", node

@@ -183,7 +183,7 @@ def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnS
     if not node:
         raise Invalid("Must provide node")
     validate_node_name(node)
-    service_id, instance = form.id or form.name or form.service, None
+    service_id, instance = form.service_id, None
     if verb == "set":
         if not (form.service or form.name):
             raise Invalid("Must provide service name (Service.Service) when service ID is provided")
@@ -199,7 +199,7 @@ def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnS
 def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
     form = step.check
     verb, cas = _verb(step.verb, "Check", form.modifyindex)
-    check_id, node = form.checkid or form.id or form.name, form.node
+    check_id, node = form.check_id, form.node
     if not node:
         raise Invalid("Must provide node")
     if not check_id:
@@ -264,11 +264,9 @@ def _named(step: NodeStep | ServiceStep | CheckStep) -> str:
         case NodeStep():
             return f'node "{step.node.node}"'
         case ServiceStep():
-            form = step.service
-            return f'service "{form.id or form.name or form.service}" on node "{step.node}"'
+            return f'service "{step.service.service_id}" on node "{step.node}"'
         case CheckStep():
-            held = step.check
-            return f'check "{held.checkid or held.id or held.name}" on node "{held.node}"'
+            return f'check "{step.check.check_id}" on node "{step.check.node}"'
 
 
 def _shown(found: TransactionEntry, view: CatalogView) -> dict[str, Any]:
