@@ -695,7 +695,7 @@ def _node_commands(agent: Agent, address: str) -> list[Command]:
 
 def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: str) -> Check:
     """Build a check for the registry or the client's agent to run."""
-    if call.agent is not None and (form.args or form.scriptargs):
+    if call.agent is not None and form.scriptargs:
         raise ConsulError(
             400,
             "Invalid check: An agent never runs a script that arrives through the API. Use a TTL "

@@ -237,7 +237,6 @@ class CheckForm(msgspec.Struct):
     udp: str = ""
     h2ping: str = ""
     osservice: str = ""
-    args: list[str] = []
     scriptargs: list[str] = []
     script: str = ""
     dockercontainerid: str = ""
@@ -330,7 +329,7 @@ def read_check(
             deregister_after_ms=max(reap_ms, REAP_MS_MIN) if reap_ms > 0 else 0,
             notes=form.notes,
             tls=form.grpcusetls or form.tcpusetls,
-            args=tuple(form.args or form.scriptargs) if kind == "script" else (),
+            args=tuple(form.scriptargs) if kind == "script" else (),
             runs_on=scripts_on if kind == "script" else "",
             follow_redirects=not form.disableredirects,
             tls_server_name=form.tlsservername,
@@ -433,7 +432,7 @@ def _kind_and_target(form: CheckForm, alias: str, *, is_ttl: bool) -> tuple[Chec
         )
     if is_ttl:
         return "ttl", ""
-    if form.args or form.scriptargs:
+    if form.scriptargs:
         return "script", ""
     if form.http:
         return "http", form.http
