@@ -662,14 +662,18 @@ class WantedService(msgspec.Struct, frozen=True):
             raise ConsulError(400, f"Invalid service: {error.message}") from None
 
 
-def without_odd_weights(form: ServiceForm) -> ServiceForm:
-    """Return the form without its weights if they are invalid.
+def wanted_in_catalog(form: ServiceForm, namespace: str) -> WantedService:
+    """Validate a service definition for the catalog or a transaction, and drop invalid weights.
 
     The default weight of 1 then applies, as in Consul's catalog. This is needed because Consul's Go
     client sends weights of 0 when the application has not set any.
     """
+    if not form.service_name:
+        raise ConsulError(
+            400, "Must provide service name (Service.Service) when service ID is provided"
+        )
     form = _with_own_weights(form)
-    return form if _are_weights(form) else msgspec.structs.replace(form, weights=None)
+    return wanted(form if _are_weights(form) else structs.replace(form, weights=None), namespace)
 
 
 def _with_own_weights(form: ServiceForm) -> ServiceForm:

@@ -18,19 +18,17 @@ from waypost._protocol.commands import (
     Deregister,
     DropCheck,
     DropNode,
-    PutCheck,
     PutNode,
     Register,
 )
 from waypost._protocol.health_checks import NodeEntry, validate_node
-from waypost._server.api.consul.agent import displaced, instance_id
+from waypost._server.api.consul.agent import displaced, instance_id, put_check
 from waypost._server.api.consul.bodies import (
     CheckForm,
     ServiceForm,
     read_status,
     reported_check,
-    wanted,
-    without_odd_weights,
+    wanted_in_catalog,
 )
 from waypost._server.api.consul.call import Call, encode_array, encode_json, encode_object
 from waypost._server.api.consul.catalog_view import CatalogView, may_change, put_by_id, rank_of
@@ -54,7 +52,6 @@ from waypost._server.registry.namespaces import short_name
 from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost.errors import Invalid
 from waypost.model import dotted_name, written_name
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
@@ -207,21 +204,26 @@ class DeregisterForm(msgspec.Struct):
     checkid: str = ""
 
 
-def is_uuid(text: str) -> bool:
-    """Return True if the text is a UUID, as Consul requires for node ids."""
-    return _UUID.fullmatch(text) is not None
+def require_node(name: str) -> None:
+    """Raise Consul's error if a request names no node."""
+    if not name:
+        raise ConsulError(400, "Must provide node")
+
+
+def validate_node_id(text: str) -> None:
+    """Raise Consul's error unless a node's id is empty or a UUID."""
+    if text and not _UUID.fullmatch(text):
+        raise ConsulError(400, f"Bad node ID: {text[:80]!r} is not a UUID")
 
 
 async def register(call: Call) -> BufferedResponse:
     """Register a node, optionally with a service and checks."""
     form = await call.body(RegisterForm)
     call.check_datacenter(form.datacenter)
-    if not form.node:
-        raise ConsulError(400, "Must provide node")
+    require_node(form.node)
     if not form.address and not form.skipnodeupdate:
         raise ConsulError(400, "Must provide address if SkipNodeUpdate is not set")
-    if form.id and not is_uuid(form.id):
-        raise ConsulError(400, f"Bad node ID: {form.id[:80]!r} is not a UUID")
+    validate_node_id(form.id)
     if form.service is None:
         await _register(call, form)
     else:
@@ -233,17 +235,14 @@ async def _register(call: Call, form: RegisterForm) -> None:
     commands: list[Command] = []
     entry = NodeEntry(form.node, form.address, form.id, form.taggedaddresses, form.nodemeta)
     if not form.skipnodeupdate:
-        try:
-            validate_node(entry)
-        except Invalid as error:
-            raise ConsulError(400, error.message) from None
+        validate_node(entry)
         # If the client lacks permission to write the node, register only the service. The node
         # entry is optional, because each instance stores its own address.
         if form.service is None or is_allowed(PutNode(entry)):
             commands.append(PutNode(entry))
     placed = dict[str, tuple[str, str]]()
     later = [] if form.service is None else _service_commands(call, form, form.service, placed)
-    for each in (*([form.check] if form.check is not None else []), *form.checks):
+    for each in filter(None, (form.check, *form.checks)):
         if each.is_empty:
             continue
         of_check = await _check_commands(call, form.node, each, placed)
@@ -263,8 +262,7 @@ async def deregister(call: Call) -> BufferedResponse:
     """
     form = await call.body(DeregisterForm)
     call.check_datacenter(form.datacenter)
-    if not form.node:
-        raise ConsulError(400, "Must provide node")
+    require_node(form.node)
     await call.make_certain()
     catalog = call.reads.catalog
     commands: list[Command] = []
@@ -286,12 +284,8 @@ async def deregister(call: Call) -> BufferedResponse:
 def _service_commands(
     call: Call, form: RegisterForm, service: ServiceForm, placed: dict[str, tuple[str, str]]
 ) -> list[Command]:
-    if not (service.service or service.name):
-        raise ConsulError(
-            400, "Must provide service name (Service.Service) when service ID is provided"
-        )
     catalog = call.reads.catalog
-    want = wanted(without_odd_weights(service), call.namespace)
+    want = wanted_in_catalog(service, call.namespace)
     records = catalog.service(want.service) or {}
     name = instance_id(records, want.service_id, form.node, is_alone=False)
     address = form.address or call.view().nodes.address(form.node, "127.0.0.1")
@@ -321,10 +315,6 @@ async def _check_commands(
             placed[form.serviceid] = held[0].instance.service, held[0].instance.id
         service, instance = placed[form.serviceid]
         of_node = ""
-    status = read_status(form.status, "critical")
-    check = reported_check(form, check_id)
-    put = PutCheck(service, instance, of_node, check, status, form.output)
+    form.status = read_status(form.status, "critical")
     before = own_check(call.reads.catalog, node, check_id)
-    if before is None or (before.service, before.id, before.node) == (service, instance, of_node):
-        return [put]
-    return [DropCheck(before.service, before.id, before.node, check_id), put]
+    return put_check(before, (service, instance, of_node), reported_check(form, check_id), form)

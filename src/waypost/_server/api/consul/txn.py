@@ -44,11 +44,10 @@ from waypost._server.api.consul.bodies import (
     decode,
     read_status,
     reported_check,
-    wanted,
-    without_odd_weights,
+    wanted_in_catalog,
 )
 from waypost._server.api.consul.call import Call
-from waypost._server.api.consul.catalog import is_uuid
+from waypost._server.api.consul.catalog import require_node, validate_node_id
 from waypost._server.api.consul.catalog_view import CatalogView, check
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.kv import pair_view
@@ -164,13 +163,11 @@ def _catalog_operation(
 def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
     form = step.node
     verb, cas = _verb(step.verb, "Node", form.modifyindex)
-    if not form.node:
-        raise Invalid("Must provide node")
+    require_node(form.node)
     entry = NodeEntry(form.node)
     validate_node_name(form.node)
     if verb == "set":
-        if form.id and not is_uuid(form.id):
-            raise Invalid(f"Bad node ID: {form.id[:80]!r} is not a UUID")
+        validate_node_id(form.id)
         entry = NodeEntry(form.node, form.address, form.id, form.taggedaddresses, form.meta)
         validate_node(entry)
         places.put(entry)
@@ -180,14 +177,11 @@ def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
 def _on_service(step: ServiceStep, places: NodeAddresses, namespace: str) -> OnService:
     form, node = step.service, step.node
     verb, cas = _verb(step.verb, "Service", form.modifyindex)
-    if not node:
-        raise Invalid("Must provide node")
+    require_node(node)
     validate_node_name(node)
     service_id, instance = form.service_id, None
     if verb == "set":
-        if not (form.service or form.name):
-            raise Invalid("Must provide service name (Service.Service) when service ID is provided")
-        want = wanted(without_odd_weights(form), namespace)
+        want = wanted_in_catalog(form, namespace)
         instance = want.instance(
             qualified_id(want.service_id, node), node, form.address or places.address(node)
         )
@@ -200,8 +194,7 @@ def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
     form = step.check
     verb, cas = _verb(step.verb, "Check", form.modifyindex)
     check_id, node = form.check_id, form.node
-    if not node:
-        raise Invalid("Must provide node")
+    require_node(node)
     if not check_id:
         raise Invalid("The check needs a CheckID or a Name.")
     validate_node_name(node)
