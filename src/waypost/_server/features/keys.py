@@ -139,11 +139,6 @@ class KeyOperations:
         unwrap(outcome)
         raise AssertionError("a transaction must return an encoded result or a rejection")
 
-    def rehearse(self, operations: list[Operation]) -> Transacted:
-        """Return the result of a transaction on this node's state, without committing it."""
-        self._admit(operations)
-        return rehearse(self._node.catalog, operations)
-
     def _admit(self, operations: list[Operation]) -> None:
         """Raise an error if a transaction is invalid, is not permitted or covers too many keys."""
         _validate_operations(operations)

@@ -320,7 +320,8 @@ async def transact(call: Call) -> BufferedResponse:
     made = [_part(step, places, call.namespace) for step in steps]
     operations = [each for each in made if not isinstance(each, str)]
     if len(operations) < len(made):
-        return _conflict(call, await _all_errors(call, steps, made))
+        errors = [_Error(at, each) for at, each in enumerate(made) if isinstance(each, str)]
+        return _conflict(call, errors)
     is_reading = all(is_read(each) for each in operations)
     index = await call.read(CONSTANT) if is_reading else 0
     revision, done = await call.features.keys.transact(operations)
@@ -376,8 +377,16 @@ def _key_operation(step: _Kv, namespace: str) -> KeyOperation | str:
     if not (0 <= index <= UINT64_MAX and 0 <= step.flags <= UINT64_MAX):
         return "Index and Flags must be unsigned 64-bit integers."
     match step.verb:
-        case "set" | "cas" | "lock" | "unlock":
-            return _put(step, key, session)
+        case "set":
+            return PutKey(key, _value(step), step.flags)
+        case "cas":
+            return PutKey(key, _value(step), step.flags, cas=index)
+        case "lock" | "unlock" if not session:
+            return "missing session"
+        case "lock":
+            return PutKey(key, _value(step), step.flags, acquire=session)
+        case "unlock":
+            return PutKey(key, _value(step), step.flags, release=session)
         case "delete":
             return DropKey(key)
         case "delete-cas":
@@ -400,21 +409,6 @@ def _key_operation(step: _Kv, namespace: str) -> KeyOperation | str:
             return f'unknown KV verb "{step.verb[:80]}"'
 
 
-def _put(step: _Kv, key: str, session: str) -> KeyOperation | str:
-    value = _value(step)
-    match step.verb:
-        case "cas":
-            return PutKey(key, value, step.flags, cas=step.index)
-        case "lock" | "unlock":
-            if not step.session:
-                return "missing session"
-            if step.verb == "lock":
-                return PutKey(key, value, step.flags, acquire=session)
-            return PutKey(key, value, step.flags, release=session)
-        case _:
-            return PutKey(key, value, step.flags)
-
-
 def _value(step: _Kv) -> bytes:
     try:
         value = base64.b64decode(step.value, validate=True)
@@ -431,19 +425,6 @@ def _value(step: _Kv) -> bytes:
 
 def _conflict(call: Call, errors: list[_Error]) -> BufferedResponse:
     return call.plain(_TxnResponse(None, errors), 409)
-
-
-async def _all_errors(call: Call, steps: list[_Step], made: list[Part | str]) -> list[_Error]:
-    """Collect all errors for a transaction in which at least one operation is invalid.
-
-    The valid operations are executed in a dry run, so that their errors are also reported.
-    """
-    await call.make_certain()
-    errors = {number: each for number, each in enumerate(made) if isinstance(each, str)}
-    others = {number: each for number, each in enumerate(made) if not isinstance(each, str)}
-    missed = call.features.keys.rehearse(list(others.values())).missed
-    errors |= {(number := list(others)[n]): _error_of(steps[number], miss) for n, miss in missed}
-    return [_Error(number, errors[number]) for number in sorted(errors)]
 
 
 def _errors(steps: list[_Step], done: Transacted) -> list[_Error]:

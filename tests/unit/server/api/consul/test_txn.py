@@ -181,28 +181,6 @@ async def test_invalid_transaction_is_rejected_as_a_whole(server: LocalServer) -
     assert (await server.request("/v1/kv/?keys")).json() == []
 
 
-async def test_invalid_and_failed_operations_are_reported_together(server: LocalServer) -> None:
-    await transact(server, step("set", "k", b"1"))
-
-    failed = await transact(
-        server,
-        step("set", "new", b"1"),
-        step("explode", "k"),
-        step("get", "none"),
-        step("cas", "k", b"2", Index=99),
-        {"Service": {"Verb": "get", "Node": "far", "Service": {"ID": "s"}}},
-        status=409,
-    )
-
-    assert [(each["OpIndex"], each["What"]) for each in failed["Errors"]] == [
-        (1, 'unknown KV verb "explode"'),
-        (2, 'key "none" doesn\'t exist'),
-        (3, 'failed to set key "k", index is stale'),
-        (4, 'service "s" on node "far" doesn\'t exist'),
-    ]
-    await server.request("/v1/kv/new", 404)
-
-
 @pytest.mark.parametrize("verb", ["get-tree", "delete-tree"])
 async def test_prefix_operations_cover_a_limited_number_of_keys(
     server: LocalServer, verb: str
