@@ -71,7 +71,6 @@ _FILES_SHARE: Final = 4
 """The divisor of the open-file limit that caps the blocking queries. Each needs two files."""
 _FORWARDED_HEADERS: Final[tuple[str, ...]] = (
     "accept",
-    "cache-control",
     "x-consul-namespace",
     "x-consul-partition",
 )

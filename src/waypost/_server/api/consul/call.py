@@ -146,7 +146,6 @@ class Call(msgspec.Struct):
         """
         query = self.query
         self.check_datacenter()
-        query.check_cache_control()
         since, wait_s = query.index, query.wait_s
         await self._make_fresh()
         if self.reads.revision == 0:

@@ -35,7 +35,6 @@ _ENTERPRISE: Final = (
     ("partition", "X-Consul-Partition", "Partitions are a Consul Enterprise feature"),
 )
 _ENTERPRISE_HEADERS: Final = frozenset(header.lower() for _, header, _ in _ENTERPRISE)
-_CACHE_DIRECTIVES: Final = ("max-age", "stale-if-error")
 
 
 class ConsulQuery:
@@ -178,12 +177,3 @@ class ConsulQuery:
                 raise ConsulError(400, f'Invalid header: "{header}" - {feature}')
             if self.one(parameter):
                 raise ConsulError(400, f'Invalid query parameter: "{parameter}" - {feature}')
-
-    def check_cache_control(self) -> None:
-        """Reject ``Cache-Control`` directives that lack a valid duration, as Consul does."""
-        for part in self.headers.get("cache-control", "").split(","):
-            name, _, value = part.strip().partition("=")
-            if name.lower() in _CACHE_DIRECTIVES and not re.fullmatch(r"[0-9]{1,9}", value):
-                raise ConsulError(
-                    400, f"Invalid cache-control header: {name} must be a whole number of seconds."
-                )

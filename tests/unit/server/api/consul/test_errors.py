@@ -85,10 +85,9 @@ async def test_invalid_read_gets_consuls_error(
     assert words in (await server.request(f"/v1/health/service/web?{query}", status)).text
 
 
-async def test_cache_control_is_validated_and_honored(server: LocalServer) -> None:
+async def test_cached_read_reports_its_age(server: LocalServer) -> None:
     path = "/v1/health/service/web?cached"
 
-    await server.request(path, 400, headers={"cache-control": "max-age=old"})
     response = await server.request(path, headers={"cache-control": "max-age=5, must-revalidate"})
     assert (response.headers["x-cache"], response.headers["age"]) == ("HIT", "0")
 
