@@ -713,11 +713,8 @@ def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name
 
 
 def _enable(call: Call, what: str) -> tuple[bool, str]:
-    if "enable" not in call.query:
+    if not call.query.one("enable"):
         raise ConsulError(400, "Missing value for enable")
-    given = call.query.one("enable")
-    if not given:
-        raise ConsulError(400, 'Invalid value for enable: ""')
     return call.query.is_set("enable"), call.query.one("reason") or _NO_REASON.format(what)
 
 

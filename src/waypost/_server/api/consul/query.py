@@ -12,7 +12,6 @@ from urllib.parse import quote_plus
 from waypost._protocol.durations import parse_go_duration
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.requests import query_pairs
-from waypost.errors import Invalid
 
 Consistency = Literal["default", "stale", "consistent"]
 
@@ -47,11 +46,7 @@ class ConsulQuery:
         self.headers = headers
         if not query:
             return
-        try:
-            pairs = query_pairs(query)
-        except Invalid:
-            raise ConsulError(400, "The query string is not valid percent-encoded UTF-8.") from None
-        for name, value in pairs:
+        for name, value in query_pairs(query):
             self._values.setdefault(name, []).append(value)
 
     def __contains__(self, name: str) -> bool:
