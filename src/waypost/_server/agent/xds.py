@@ -36,10 +36,10 @@ from waypost._server.api.xds.server import (
     SERVICE,
     STOP_S,
     Handler,
+    ending_with_status,
     metadata_of,
     room_for,
     start_server,
-    status_of,
 )
 from waypost._server.api.xds.stream import Response
 from waypost._server.api.xds.tunnel import Opening, Status, Tunnel
@@ -49,7 +49,7 @@ from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.tenants import account_at
 from waypost._server.transport.tls_listener import BACKLOG, listen, listen_on_loopback
-from waypost.errors import Unavailable, WaypostError
+from waypost.errors import Unavailable
 
 TOKEN_S: Final = 1.0
 """How often a stream compares its default token, whose file the agent reads every second."""
@@ -105,21 +105,13 @@ class XdsProxy:
         return partial(self._handle, method) if method.startswith("envoy.service.") else None
 
     async def _handle(self, method: str, context: _Context) -> None:
-        status: Status | None = None
-        try:
+        async with ending_with_status(context):
             client = self._front.client_of(context.peer())
             async with self._admitted(context, client) as admitted:
                 # Otherwise the first write sends the headers (see ``api.xds.server``).
                 await context.send_initial_metadata(())
                 relay = _Relay(self._session, self._cache, context, method, admitted)
                 status = await relay.run(lambda: self._is_stopping or client.is_cut_off)
-        except* WaypostError as errors:
-            code, details = status_of(errors.exceptions[0])
-            status = Status(code.name, details)
-        except* grpc.aio.InternalError:
-            pass  # A write failed, because the client has disconnected.
-        if status is None:
-            raise asyncio.CancelledError
         if status.code != "OK":
             await context.abort(grpc.StatusCode[status.code], status.details)
 

@@ -12,6 +12,7 @@ from waypost._server.api.http_server.errors import (
     HeadTooLarge,
     UnknownHost,
     UrlTooLong,
+    code_of,
     headers_of,
 )
 from waypost._server.api.http_server.responses import BufferedResponse
@@ -53,6 +54,7 @@ _STATUSES: Final[dict[type[WaypostError], int]] = {
     Rejected: 500,
     CutOff: 503,
     Unavailable: 500,
+    WaypostError: 500,
 }
 """The HTTP status for each error class.
 
@@ -118,7 +120,7 @@ def error_response(error: Exception, *, has_leader: bool = True) -> BufferedResp
         )
         return BufferedResponse.of(error.message.encode(), error.status, PLAIN, headers)
     if isinstance(error, WaypostError):
-        status = next((_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES), 500)
+        status = code_of(error, _STATUSES)
         headers = headers_of(error)
         phrase = _phrase_of(error, has_leader=has_leader)
         text = f"{phrase}: {error.message}" if phrase else error.message

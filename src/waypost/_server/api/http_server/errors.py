@@ -5,8 +5,8 @@ except the Consul API use the status codes and headers defined here.
 """
 
 import math
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, TypeVar
 
 from waypost._server.api.http_server.responses import (
     TEXT,
@@ -35,6 +35,7 @@ from waypost.errors import (
 
 ERROR_HEADER: Final = "x-waypost-error"
 """The header that marks an expired token. Most APIs have no field for Waypost's error code."""
+_Code = TypeVar("_Code")
 _INTERNAL: Final = "An internal error occurred. See the server log for details."
 
 
@@ -154,11 +155,13 @@ STATUSES: Final[dict[type[WaypostError], int]] = {
 
 
 def status_of(error: WaypostError) -> int:
-    """Return the HTTP status code for an error.
+    """Return the HTTP status code for an error."""
+    return code_of(error, STATUSES)
 
-    If the error's class is not in ``STATUSES``, use the nearest base class that is.
-    """
-    return next(STATUSES[kind] for kind in type(error).__mro__ if kind in STATUSES)
+
+def code_of(error: BaseException, codes: Mapping[Any, _Code]) -> _Code:
+    """Return the code of an error's class, or of its nearest base class that has one."""
+    return next(codes[kind] for kind in type(error).__mro__ if kind in codes)
 
 
 def headers_of(error: Exception) -> Headers:

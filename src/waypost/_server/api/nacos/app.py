@@ -16,7 +16,12 @@ from waypost._protocol.facts import without_additions
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
-from waypost._server.api.http_server.errors import WrongMethod, headers_of, status_of
+from waypost._server.api.http_server.errors import (
+    STATUSES,
+    WrongMethod,
+    code_of,
+    headers_of,
+)
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router
@@ -212,8 +217,7 @@ class NacosApi(HttpApi[_Route]):
         """
         if not isinstance(error, WaypostError):
             return super().error_response(error)
-        status = next((code for kind, code in _STATUSES.items() if isinstance(error, kind)), 0)
-        status = status or status_of(error)
+        status = code_of(error, STATUSES | _STATUSES)
         body = msgspec.json.encode(Envelope(_CODES.get(status, _SERVER_ERROR), message_of(error)))
         return BufferedResponse.of(body, status, b"application/json", headers_of(error))
 

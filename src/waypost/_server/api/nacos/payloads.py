@@ -14,6 +14,7 @@ import msgspec
 
 from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.name_caches import name_cache
+from waypost._server.api.http_server.errors import code_of
 from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.catalog.permissions import NEEDS_TOKEN
 from waypost._server.interop import protobuf
@@ -315,7 +316,7 @@ def failure(request: type[Message], error: WaypostError) -> bytes:
     Where possible, the error is sent in the normal response type for the request, because the
     generic ``ErrorResponse`` type makes clients reconnect.
     """
-    code = next(_ERROR_CODES[kind] for kind in type(error).__mro__ if kind in _ERROR_CODES)
+    code = code_of(error, _ERROR_CODES)
     expected = None if isinstance(error, NotSetUp) else _RESPONSES.get(request)
     body = {"resultCode": 500, "errorCode": code, "success": False, "message": message_of(error)}
     if isinstance(error, TokenExpired):

@@ -21,7 +21,7 @@ from waypost._protocol.credentials import AuthMode
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.wire import Resolve
-from waypost._server.api.http_server.errors import ERROR_HEADER
+from waypost._server.api.http_server.errors import ERROR_HEADER, code_of
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.xds.client_view import ClientView
@@ -107,6 +107,13 @@ _UNANSWERED_S: Final = 5.0
 
 gRPC does not report whether the client has closed a stream, or has stopped responding to pings.
 """
+_STATUSES: Final[dict[type[Exception], grpc.StatusCode]] = {
+    Overloaded: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    Unauthenticated: grpc.StatusCode.UNAUTHENTICATED,
+    Denied: grpc.StatusCode.PERMISSION_DENIED,
+    Invalid: grpc.StatusCode.INVALID_ARGUMENT,
+    Exception: grpc.StatusCode.UNAVAILABLE,
+}
 _UNREAD: Final = "bytes of unread xDS responses"
 STOP_S: Final = 0.2
 """The time that the gRPC server waits for open streams during shutdown.
@@ -246,7 +253,7 @@ class XdsServer:
     async def _read_reports(
         self, context: _Context, kind: type[ReportReader], is_behind_front: bool
     ) -> None:
-        async with _ending_with_status(context):
+        async with ending_with_status(context):
             with self.admitted(context, is_behind_front, "xDS report streams") as admitted:
                 principal, client_info = admitted
                 ACCOUNT.set(client_info.account)
@@ -423,7 +430,7 @@ class _StreamHandler:
 
     async def run(self, is_behind_front: bool) -> None:
         """Serve the stream until the client disconnects or the server stops."""
-        async with _ending_with_status(self._context):
+        async with ending_with_status(self._context):
             await self._run(is_behind_front)
 
     async def _run(self, is_behind_front: bool) -> None:
@@ -554,14 +561,14 @@ class _StreamHandler:
 
 
 @contextlib.asynccontextmanager
-async def _ending_with_status(context: _Context) -> AsyncGenerator[None]:
+async def ending_with_status(context: _Context) -> AsyncGenerator[None]:
     """End a stream with the gRPC status for the error that its handler raises."""
     status: tuple[grpc.StatusCode, str] | None = None
     is_gone = False
     try:
         yield
     except* WaypostError as errors:
-        status = status_of(errors.exceptions[0])
+        status = code_of(errors.exceptions[0], _STATUSES), str(errors.exceptions[0])
         if isinstance(errors.exceptions[0], TokenExpired):
             context.set_trailing_metadata(((ERROR_HEADER, TokenExpired.code),))
     except* grpc.aio.InternalError:
@@ -592,17 +599,3 @@ async def room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
         raise Unavailable("The client did not read a response in time. Reconnect.") from None
     finally:
         usage.give_back(_UNREAD, size)
-
-
-def status_of(error: BaseException) -> tuple[grpc.StatusCode, str]:
-    match error:
-        case Overloaded():
-            return grpc.StatusCode.RESOURCE_EXHAUSTED, str(error)
-        case Unauthenticated():
-            return grpc.StatusCode.UNAUTHENTICATED, str(error)
-        case Denied():
-            return grpc.StatusCode.PERMISSION_DENIED, str(error)
-        case Invalid():
-            return grpc.StatusCode.INVALID_ARGUMENT, str(error)
-        case _:
-            return grpc.StatusCode.UNAVAILABLE, str(error)
