@@ -7,12 +7,20 @@ Request bodies reject unknown fields, so that typos are reported. Values are val
 
 import math
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from typing import Annotated, Any, Final, Literal, TypeVar, cast
+from collections.abc import Mapping
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 import msgspec
-from msgspec import UNSET, Meta, UnsetType, inspect
+from msgspec import UNSET, Meta, UnsetType
 
 from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.health_checks import (
@@ -81,7 +89,6 @@ _STRUCT = TypeVar("_STRUCT", bound=msgspec.Struct)
 _MISSING = re.compile(r"Object missing required field `(.*)`")
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _WRONG_VALUE = re.compile(r"Invalid (?:enum )?value '(.*)'", re.DOTALL)
-_PLACES: Final = re.compile(r"\[(\d+)\]|([^.\[\]]+)")
 BATCH_ITEMS_MAX: Final = 1000
 """The maximum number of items per batch.
 
@@ -826,14 +833,14 @@ def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError as error:
-        raise _field_error(str(error), body, kind) from None
+        raise _field_error(str(error), kind) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Invalid(f"The request body is not valid JSON. {error}.", field="body") from None
     except RecursionError:
         raise Invalid("The request body is nested too deeply.", field="body") from None
 
 
-def _field_error(message: str, body: bytes, kind: type[msgspec.Struct]) -> Invalid:
+def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
     text, _, path = message.partition(" - at `$")
     path = path.rstrip("`").lstrip(".")
     if (match := _MISSING.fullmatch(text)) is not None:
@@ -841,86 +848,26 @@ def _field_error(message: str, body: bytes, kind: type[msgspec.Struct]) -> Inval
         return Invalid(f"The field {field!r} is required.", field=field)
     if (match := _UNKNOWN.fullmatch(text)) is not None:
         field = f"{path}.{match[1][:80]}".lstrip(".")
-        known = _field_names(_types_at(path, body, kind))
+        known: tuple[str, ...] = getattr(_type_at(path, kind), "__struct_fields__", ())
+        if not known:
+            return Invalid(f"Unknown field {field!r}. See /openapi.json.", field=field)
         hint = did_you_mean(match[1], known)
         return Invalid(
             f"Unknown field {field!r}. The valid fields are: {listed(known)}.{hint}", field=field
         )
     field = path or "body"
-    if (match := _WRONG_VALUE.fullmatch(text)) is not None:
-        allowed = _literal_values(_types_at(path, body, kind))
-        return Invalid(f"The field {field!r} is invalid. {none_of(match[1], allowed)}", field=field)
+    if (match := _WRONG_VALUE.fullmatch(text)) and (allowed := get_args(_type_at(path, kind))):
+        why = none_of(match[1], sorted(allowed))
+        return Invalid(f"The field {field!r} is invalid. {why}", field=field)
     return Invalid(f"The field {field!r} is invalid. {text}.", field=field)
 
 
-def _types_at(path: str, body: bytes, kind: type[msgspec.Struct]) -> list[inspect.Type]:
-    """Return the types that are allowed at a JSON path.
-
-    For a tagged union, return only the member whose tag matches the tag in ``body``.
-    """
-    value: Any = None
-    # The body may be malformed after the field that failed validation.
-    with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        value = msgspec.json.decode(body)
-    types = [inspect.type_info(kind)]
-    for index, name in _PLACES.findall(path):
-        types = [inner for each in types for inner in _nested_types(each, name)]
-        # Ignore lookup errors, which can occur if the body has duplicate keys.
-        with suppress(LookupError, TypeError):
-            value = value[int(index) if index else name]
-        types = [each for each in types if _matches_tag(each, value)] or types
-    return types
-
-
-def _nested_types(kind: inspect.Type, name: str) -> Iterator[inspect.Type]:
-    """Yield the possible types of the field ``name``, or of a list's items."""
-    match kind:
-        case inspect.StructType(tag_field=tag_field, tag=tag) if name and name == tag_field:
-            yield inspect.LiteralType((tag,))
-        case inspect.StructType(fields=fields):
-            yield from (
-                one
-                for field in fields
-                if field.encode_name == name
-                for one in _alternatives(field.type)
-            )
-        case inspect.ListType(item_type=item) | inspect.VarTupleType(item_type=item):
-            yield from _alternatives(item)
-        case _:
-            pass  # Other types have no nested values to inspect.
-
-
-def _alternatives(kind: inspect.Type) -> Iterator[inspect.Type]:
-    match kind:
-        case inspect.UnionType(types=types):
-            for one in types:
-                yield from _alternatives(one)
-        case inspect.Metadata(type=inner):
-            yield from _alternatives(inner)
-        case _:
-            yield kind
-
-
-def _matches_tag(kind: inspect.Type, value: object) -> bool:
-    return (
-        isinstance(kind, inspect.StructType)
-        and isinstance(value, dict)
-        and (
-            kind.tag_field is None
-            or cast("dict[str, object]", value).get(kind.tag_field) == kind.tag
-        )
-    )
-
-
-def _field_names(types: list[inspect.Type]) -> list[str]:
-    """Return the JSON field names of the struct types in ``types``."""
-    structs = [each for each in types if isinstance(each, inspect.StructType)]
-    tags = {each.tag_field: None for each in structs if each.tag_field}
-    return [*tags, *(field.encode_name for each in structs for field in each.fields)]
-
-
-def _literal_values(types: list[inspect.Type]) -> list[str]:
-    """Return the allowed values of the literal types in ``types``."""
-    return [
-        str(word) for each in types if isinstance(each, inspect.LiteralType) for word in each.values
-    ]
+def _type_at(path: str, kind: Any) -> Any:
+    """Return the type at a JSON path, or None inside a batch, whose items have several types."""
+    for name in re.findall(r"[a-z]\w*", path):
+        if kind is Batch or name not in getattr(kind, "__struct_fields__", ()):
+            return None
+        kind = get_type_hints(kind)[name]
+        while get_origin(kind) not in (None, Literal):  # Unwrap unions and collections.
+            kind = [each for each in get_args(kind) if each not in (type(None), ...)][-1]
+    return kind

@@ -274,18 +274,6 @@ async def test_invalid_body_names_the_field_and_changes_nothing(
         (WEB_1 + "/health", {"health": "passing", "state": 1}, "state", {"health", "why"}),
         (WEB_1 + "/drain", {"timeout": 1}, "timeout", {"deadline"}),
         ("/api/v1/batch", {"commands": []}, "commands", {"items"}),
-        (
-            "/api/v1/batch",
-            {"items": [{"op": "deregister", "service": "a", "id": "b", "host": "h"}]},
-            "items[0].host",
-            {"op", "service", "id", "incarnation"},
-        ),
-        (
-            "/api/v1/batch",
-            {"items": [{"op": "register", "service": "a", "id": "b", **INSTANCE, "x": 1}]},
-            "items[0].x",
-            {"op", "service", "id", "ttl"},
-        ),
     ],
 )
 async def test_unknown_field_error_lists_the_valid_fields(

@@ -295,16 +295,14 @@ async def test_outdated_incarnation_gets_409(rest: RestHarness) -> None:
             {"host": "127.1.0.1", "port": 1, "health": "up"},
             "draining, passing, starting",
         ),
+        ("POST", "/api/v1/batch", {"items": [{"op": "renew", "x": 1}]}, "'items[0].x'. See /open"),
         ("PUT", WEB_1, {"host": "h:80", "port": 80}, "includes a port. Pass 'h'"),
         ("PUT", f"{WEB_1}/checks/c", {"kind": "htp"}, "Did you mean 'http'?"),
         (
             "POST",
             "/api/v1/batch",
             {"items": [{"op": "regster", "service": "a", "id": "b"}]},
-            (
-                "'items[0].op' is invalid. "
-                "'regster' is not one of register, renew, deregister, set_health"
-            ),
+            "'items[0].op' is invalid.",
         ),
         (
             "PUT",
