@@ -38,7 +38,9 @@ _NOT_IN_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]
 _SPECIAL = re.compile('[&<>"\r\t\n]')
 _IN_TEXT: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}
 _IN_ATTRIBUTE: Final = {**_IN_TEXT, '"': "&quot;", "\t": "&#9;", "\n": "&#10;"}
-_PLAIN_NAME = re.compile(r"[A-Za-z][A-Za-z0-9.-]*")
+_NOT_IN_NAME = re.compile(r"^[^A-Za-z]|[^A-Za-z0-9.-]")
+_SHORT_CODES: Final = {"_": "__", "$": "_-"}
+_SHORT_CHARS: Final = {"__": "_", "_-": "$"}
 _CODED = re.compile(r"__|_-|_\.([0-9A-Fa-f]{4})")
 
 
@@ -81,20 +83,12 @@ def _escaped(text: str, codes: dict[str, str]) -> str:
 
 def encode_name(key: str) -> str:
     """Escape a metadata key so that it is a valid element name."""
-    if _PLAIN_NAME.fullmatch(key):
-        return key
-    coded: list[str] = []
-    for place, char in enumerate(key):
-        if char == "_":
-            coded.append("__")
-        elif char == "$":
-            coded.append("_-")
-        elif char.isascii() and (char.isalpha() or (place and (char.isdigit() or char in ".-"))):
-            coded.append(char)
-        else:
-            units = char.encode("utf-16-be", "surrogatepass")
-            coded += [f"_.{units[at]:02x}{units[at + 1]:02x}" for at in range(0, len(units), 2)]
-    return "".join(coded)
+    return _NOT_IN_NAME.sub(_code, key)
+
+
+def _code(char: re.Match[str]) -> str:
+    units = char[0].encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
+    return _SHORT_CODES.get(char[0]) or "".join(f"_.{unit}" for unit in units)
 
 
 def decode_name(name: str) -> str:
@@ -107,13 +101,7 @@ def decode_name(name: str) -> str:
 
 
 def _char(code: re.Match[str]) -> str:
-    match code[0]:
-        case "__":
-            return "_"
-        case "_-":
-            return "$"
-        case _:
-            return chr(int(code[1], 16))
+    return _SHORT_CHARS.get(code[0]) or chr(int(code[1], 16))
 
 
 # Decoding
