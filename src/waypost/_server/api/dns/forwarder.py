@@ -249,5 +249,4 @@ def may_forward_for(host: str) -> bool:
 
     Only clients with a private, loopback or link-local address may use forwarding.
     """
-    address = ipaddress.ip_address(host.partition("%")[0])
-    return address.is_private or address.is_loopback or address.is_link_local
+    return ipaddress.ip_address(host.partition("%")[0]).is_private

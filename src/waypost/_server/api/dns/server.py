@@ -299,10 +299,10 @@ class DnsServer:
 
     async def _targets_of(self, chosen: Alias, sender: str) -> dict[bytes, list[bytes]]:
         """Resolve a weighted sample of an answer's CNAME records, and omit those that fail."""
-        forwarder, targets = self._forwarder, dict[bytes, list[bytes]]()
+        forwarder, targets = self._forwarder_for(chosen, sender), dict[bytes, list[bytes]]()
 
         async def resolve(record: bytes) -> None:
-            if forwarder is None or not may_forward_for(sender):
+            if forwarder is None:
                 return
             if (release := forwarder.reserve(sender, self._owner_of_target(chosen))) is None:
                 return

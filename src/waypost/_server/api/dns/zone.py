@@ -385,7 +385,7 @@ class Zone:
             if isinstance(host, bytes):
                 label = hex_label(host)
                 head = b"%c%b\x04addr" % (len(label), label)
-                kind = A if len(host) == 4 else message.AAAA
+                kind = _kind_of(host)
                 target, extra = head + domain, write_record(head + to_domain, kind, ttl_s, host)
             else:
                 target, extra = write_name(host), b""
@@ -406,7 +406,7 @@ class Zone:
     ) -> tuple[DnsRecord, ...]:
         items: list[DnsRecord] = []
         for address, share in shares.items():
-            kind = A if len(address) == 4 else message.AAAA
+            kind = _kind_of(address)
             if question.kind in (kind, ANY):
                 items.append(
                     DnsRecord(write_record(TO_QUESTION, kind, ttl_s, address), weight=share)
@@ -454,7 +454,7 @@ class Zone:
         if question.kind in (NS, ANY):
             glue = b""
             if self.own_address is not None:
-                kind = A if len(self.own_address) == 4 else message.AAAA
+                kind = _kind_of(self.own_address)
                 glue = write_record(name_server, kind, ttl_s, self.own_address)
             items += (DnsRecord(write_record(TO_QUESTION, NS, ttl_s, name_server), glue),)
         return self._positive(question, items, depends_on_all=True)
@@ -512,6 +512,10 @@ class Zone:
                 if name
             )
         return self._positive(question, items, depends_on_all=True)
+
+
+def _kind_of(address: bytes) -> int:
+    return A if len(address) == 4 else message.AAAA
 
 
 def _with_full_name(candidate: Candidate, scope: DnsScope) -> Candidate:
