@@ -43,8 +43,7 @@ Shows = Callable[[ServiceName], bool]
 class Directory:
     """The listings of all MCP servers and A2A agents, as seen by one node."""
 
-    def __init__(self, reads: ReadView, domain: str) -> None:
-        self.domain = domain
+    def __init__(self, reads: ReadView) -> None:
         self._reads = reads
         self._by_name: dict[tuple[DescriptionKind, str], dict[ListingKey, Listing]] = {}
         self._by_service: dict[ServiceName, dict[ListingKey, Listing]] = {}
@@ -56,15 +55,11 @@ class Directory:
         self._reading = asyncio.Lock()
         reads.on_removal(self._by_service, self._compare)
 
-    async def all(
-        self, shows: Shows, namespace: str, start: tuple[str, str]
-    ) -> AsyncIterator[list[Listing]]:
-        """Yield the listings of each MCP server or A2A agent, in order of protocol and name.
-
-        Iteration begins at the (protocol, name) pair ``start``.
-        """
+    async def all(self, shows: Shows, namespace: str, start: str) -> AsyncIterator[list[Listing]]:
+        """Yield the listings of each MCP server in order of name, beginning at ``start``."""
         await self.catch_up()
-        async for name in cooperatively(sorted(each for each in self._by_name if each >= start)):
+        names = sorted(each for each in self._by_name if each >= ("mcp", start))
+        async for name in cooperatively(names):
             versions = self.versions(*name, shows, namespace)
             if found := [each for each in versions if is_listed(each.key.service, namespace)]:
                 yield found
@@ -140,7 +135,7 @@ class Directory:
     def _replay(self, change: Change, at_ms: int) -> None:
         record, instance = change.record, change.record.instance
         self._compared.pop(instance.service, None)
-        for key, text in descriptions_of(instance, self.domain):
+        for key, text in descriptions_of(instance):
             is_new = key not in self._by_service.get(key.service, ())
             listing = self._listing(key, text)
             if is_new and change.kind != "up" and self._reads.catalog.history.floor:
@@ -165,7 +160,7 @@ class Directory:
             return
         found = {key: list[tuple[Record, str]]() for key in self._by_service.get(service, ())}
         for record in sorted(catalog.records(service), key=lambda one: one.instance.incarnation):
-            for key, text in descriptions_of(record.instance, self.domain):
+            for key, text in descriptions_of(record.instance):
                 self._listing(key, text)
                 found.setdefault(key, []).append((record, text))
         for key, described in found.items():

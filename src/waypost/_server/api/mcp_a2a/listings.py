@@ -133,14 +133,14 @@ class Listing:
         return True, [*map(int, found[1].split("."))], not found[2], early, self.published_ms
 
 
-def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKey, str]]:
+def descriptions_of(instance: Instance) -> Iterator[tuple[ListingKey, str]]:
     """Yield a (listing key, description) pair for each valid description of an instance."""
     if is_lane(instance.service):  # Clients find a server by the name in its description.
         return
     for protocol in PROTOCOLS:
         text = text_of(instance, protocol)
         if not text and protocol == "mcp" and mcp_path_of(instance):
-            text = _default_description(instance, domain)
+            text = _default_description(instance)
         if text:
             with suppress(Invalid):
                 # Skip the instance if its public URL is invalid, rather than list its private
@@ -153,14 +153,9 @@ def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKe
                     yield ListingKey(protocol, _label(instance.service), "", instance.service), text
 
 
-def _reversed_domain(domain: str) -> str:
-    """Convert ``example.com`` to ``com.example``, or the reverse."""
-    return ".".join(reversed(domain.split(".")))
-
-
-def _default_description(instance: Instance, domain: str) -> str:
+def _default_description(instance: Instance) -> str:
     server = {
-        "name": f"{_reversed_domain(domain)}/{_label(instance.service)}",
+        "name": f"internal.waypost/{_label(instance.service)}",
         "description": instance.meta.get("description", ""),
         "version": instance.version if VERSION.fullmatch(instance.version) else "0.0.0",
     }

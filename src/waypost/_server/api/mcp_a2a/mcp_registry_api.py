@@ -121,8 +121,8 @@ class McpRegistryApi(DirectoryApi):
         with_deleted = "updated_since" in params or _includes_deleted(request)
         search, version = params.get("search", "").lower(), params.get("version", "")
         found: list[_ServerVersion] = []
-        shows, start = self.reads.catalog.shows, ("mcp", after[0])
-        async for listings in self.directory.all(shows, request.namespace, start):
+        shows = self.reads.catalog.shows
+        async for listings in self.directory.all(shows, request.namespace, after[0]):
             if len(found) > limit:
                 break
             if search in listings[0].key.name.lower():

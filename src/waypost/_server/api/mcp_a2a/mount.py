@@ -9,6 +9,6 @@ from waypost._server.registry.views.interface import ReadView
 
 def directory_apis(reads: ReadView) -> dict[str, DirectoryApi]:
     """Return the APIs, keyed by the first path segment of their routes."""
-    directory = Directory(reads, "waypost.internal")
+    directory = Directory(reads)
     apis = McpRegistryApi(reads, directory), CardsApi(reads, directory)
     return {path.split("/")[1]: api for api in apis for path in api.router.resources}
