@@ -136,8 +136,6 @@ class AgentSession:
         self._failing_s: dict[int, float] = {}
         """The time since which each kind of request about checks has been failing."""
         self._has_listing = False
-        self._listed_mark = 0
-        """The journal's position when the latest listing was last known to be current."""
         self._is_report_due = asyncio.Event()
         self._changed = asyncio.Event()
         self._reconciled_s: float | None = None
@@ -459,7 +457,6 @@ class AgentSession:
                 self._checks.update(listed.probed)
                 self._has_listing = True
                 self._are_results_due.set()  # A restored registry can have outdated results.
-            self._listed_mark = mark
             if self._journal.reconcile(state.session, listed, mark) and self._has_pending():
                 self._lose_sync(_CATCHING_UP)
             if self._is_open and self._reconciled_s is None:

@@ -214,11 +214,9 @@ class _Tunnel(asyncio.Protocol):
 
     async def exchange(self, message: bytes) -> BufferedResponse:
         """Send a message and return the response, which is empty for the native frame."""
-        if self._transport is None or self._transport.is_closing():
-            raise NotSent("The node closed the connection.")
-        loop = asyncio.get_running_loop()
+        transport, loop = self._open_transport(), asyncio.get_running_loop()
         self._response = loop.create_future()
-        self._transport.write(message)
+        transport.write(message)
         try:
             return await self._response
         finally:
@@ -226,13 +224,16 @@ class _Tunnel(asyncio.Protocol):
 
     def as_stream(self) -> Stream:
         """Stop parsing HTTP, and return the connection's reader and writer."""
+        transport, loop = self._open_transport(), asyncio.get_running_loop()
+        protocol = QuietStreamProtocol(reader := asyncio.StreamReader())
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+        return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
+
+    def _open_transport(self) -> asyncio.Transport:
         if self._transport is None or self._transport.is_closing():
             raise NotSent("The node closed the connection.")
-        protocol = QuietStreamProtocol(reader := asyncio.StreamReader())
-        self._transport.set_protocol(protocol)
-        protocol.connection_made(self._transport)
-        loop = asyncio.get_running_loop()
-        return reader, asyncio.StreamWriter(self._transport, protocol, reader, loop)
+        return self._transport
 
     def release(self) -> None:
         """Drop the latest response, and stop counting it toward the account."""

@@ -359,7 +359,7 @@ async def test_listing_after_a_force_leave_does_not_erase_the_journal(
     async with running(server.native_address) as agent:
         await agent.register("web")
         mark, own = agent.agent._journal.mark(), agent.agent.session
-        await wait_until(lambda: own._listed_mark > mark, "the service is listed")
+        await wait_until(lambda: own.replay._listed_mark > mark, "the service is listed")
         with monkeypatch.context() as patch:
             patch.setattr(server.features.agents, "entries", leave_and_list)
             await agent.register("db")

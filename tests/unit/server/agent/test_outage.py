@@ -46,7 +46,7 @@ async def wait_for_reconciliation(agent: RunningAgent) -> None:
     session = agent.agent.session
     mark = session._journal.mark()  # The response to an earlier report may still be on its way.
     session.report_soon()
-    await wait_until(lambda: session._listed_mark > mark, "a new report has a response")
+    await wait_until(lambda: session.replay._listed_mark > mark, "a new report has a response")
 
 
 @pytest.mark.usefixtures("no_hold")
