@@ -78,6 +78,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.runtime.event_loop import new_standard_loop
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
@@ -281,9 +282,7 @@ class Server:
 
     async def stop_listeners(self) -> None:
         """Stop the listeners in reverse order, so that the peer port closes last."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         while self._listeners:
             listener = self._listeners.pop()
             try:

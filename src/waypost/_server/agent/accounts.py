@@ -14,6 +14,7 @@ from typing import Final
 from waypost._protocol.identities import sha256_of
 from waypost._server.agent.tunnels import NO_TOKEN, Request
 from waypost._server.runtime.slots import Slots
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import SharedLimit, is_address
 from waypost.errors import WaypostError
 
@@ -95,6 +96,4 @@ class Accounts:
                 del self._unknown[next(iter(self._unknown))]
 
     async def stop(self) -> None:
-        for task in self._lookups.values():
-            task.cancel()
-        await asyncio.gather(*self._lookups.values(), return_exceptions=True)
+        await cancel_all(self._lookups.values())

@@ -34,6 +34,7 @@ from waypost._server.pki.private_files import create_private
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.freshness import CUT_OFF_MS
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.allowed_addresses import AllowedAddresses, Network
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.fd_limits import Files
@@ -187,9 +188,7 @@ class Agent:
         await self._http.stop()
         if self._xds is not None:
             await self._xds.stop()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         await self._lookups.stop()
         if self.session.is_leaving:
             self._journal.clear()

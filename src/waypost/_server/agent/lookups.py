@@ -17,6 +17,7 @@ from waypost._protocol.change_counters import stamp_of
 from waypost._protocol.identities import sha256_of
 from waypost._server.agent.cache import DEFAULT_OWNER, Cache, Entry, Key
 from waypost._server.agent.session import AgentSession
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import account_at, in_turns, is_address
 from waypost.errors import WaypostError
 
@@ -126,9 +127,7 @@ class Lookups:
 
     async def stop(self) -> None:
         """End the late requests, and save the cache."""
-        for task in self._late.values():
-            task.cancel()
-        await asyncio.gather(*self._late.values(), return_exceptions=True)
+        await cancel_all(self._late.values())
         await self._save(is_last=True)
 
     async def keep_saved(self) -> None:

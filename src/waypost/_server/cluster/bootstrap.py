@@ -38,6 +38,7 @@ from waypost._protocol.host_port import split_host_port
 from waypost._protocol.versions import NEWEST
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials, require_secret
 from waypost._server.pki.operator_token import operator_of
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     BOOTSTRAP,
@@ -130,9 +131,7 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
     try:
         return await search.found
     finally:
-        for task in (*pollers, reporter):
-            task.cancel()
-        await asyncio.gather(*pollers, reporter, return_exceptions=True)
+        await cancel_all((*pollers, reporter))
 
 
 class _ClusterSearch:

@@ -29,6 +29,7 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import Channel, Receiver
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     CALL,
@@ -129,9 +130,7 @@ class Cluster:
 
     async def close(self) -> None:
         """Stop the background tasks and close all peer connections."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         self.calls.close()
         if self._has_handed_over:
             self._report_clients(None)

@@ -37,6 +37,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.site import Rules, Site, Updates
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import Invalid, TooStale, WaypostError
 from waypost.model import InstanceKey, Query, Record, Revision, ServiceName, validate_instance
 
@@ -173,9 +174,7 @@ class SiteLink:
 
     async def close(self) -> None:
         await self._channel.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     # Channel callbacks
 

@@ -27,6 +27,7 @@ from typing import Final
 from waypost._consensus.core.contract import Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore, SnapshotWriter, StoredSnapshot
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     STREAM_BEGIN,
@@ -174,9 +175,7 @@ class SnapshotSender:
 
     async def close(self) -> None:
         tasks = [out.task for out in self._transfers.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
 
 
 class _OutgoingSnapshot:

@@ -51,6 +51,7 @@ from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
 from waypost._server.registry.namespaces import DnsScope, scope_of_node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.tls_listener import listen_on_loopback
 
 _BIND_ATTEMPTS: Final = 16
@@ -193,9 +194,7 @@ class DnsServer:
             server.close()
         for connection in list(self._connections):
             connection.abort()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         while self._servers:
             await self._servers.pop().wait_closed()
         self._known.close()

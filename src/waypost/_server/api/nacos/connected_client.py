@@ -49,6 +49,7 @@ from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.scheduler import ACCOUNT
+from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import (
     CutOff,
     Denied,
@@ -133,9 +134,7 @@ class ConnectedClients:
         """Close all connections, reject new ones, and cancel the background tasks."""
         self._is_closed = True
         self.move_all()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     def move_all(self) -> None:
         """Close all connections, so that each client fails over to its next node."""

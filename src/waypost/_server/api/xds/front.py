@@ -19,6 +19,7 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Final, SupportsIndex, cast
 
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.relay import QuietStreamProtocol, relay
 from waypost.errors import Denied, Overloaded
 
@@ -171,6 +172,4 @@ class Front:
                 client.abort()
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)

@@ -49,6 +49,7 @@ from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively, joined, pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 from waypost.errors import (
     Denied,
@@ -270,9 +271,7 @@ class XdsServer:
         self._is_stopping = True
         if self._listener is not None:
             self._listener.close()
-        for task in self._tunnels:
-            task.cancel()
-        await asyncio.gather(*self._tunnels, return_exceptions=True)
+        await cancel_all(self._tunnels)
         await asyncio.gather(*(server.stop(STOP_S) for server in self._servers))
         if self._front is not None:
             await self._front.close()

@@ -39,6 +39,7 @@ from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient, pause_after
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.writes.slow_log import HUNG_NS
+from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
@@ -185,9 +186,7 @@ class EtcdLog:
                     await self.writer.drained()
         except TimeoutError:
             log.warning("Disconnected from etcd with a write still in flight.")
-        for task in self.tasks:
-            task.cancel()
-        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await cancel_all(self.tasks)
         if is_graceful:
             try:
                 await self.writer.give_back()

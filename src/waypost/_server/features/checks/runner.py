@@ -73,6 +73,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.scheduler import ACCOUNT
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import FairQueue, SharedLimit
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Revision, ServiceName
@@ -208,9 +209,7 @@ class CheckRunner:
             self._stop_check(entry)
         for lane in self._lanes:
             lane.waiting.clear()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     # Check assignment
 
