@@ -112,6 +112,7 @@ async def test_connection_over_the_limit_closes_the_oldest(monkeypatch: pytest.M
         for reader, writer in retained:
             writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
             assert answer_texts(await read_reply(reader)) == ["10.0.0.1"]
+            await asyncio.sleep(0.005)  # The loop's clock may count only whole milliseconds.
         reader, writer = await asyncio.open_connection(*dns.address)
         writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
         assert answer_texts(await read_reply(reader)) == ["10.0.0.1"]
