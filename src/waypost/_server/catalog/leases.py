@@ -95,7 +95,7 @@ def sweep(catalog: Catalog, command: Sweep) -> Outcome:
     """Remove the evicted instances that have a silent session, and make the others critical."""
     count = 0
     for name, instance_id, revision, why in command.evictions:
-        record = (catalog.service(name) or {}).get(instance_id)
+        record = catalog.find(name, instance_id)
         if record is None or record.revision != revision:
             continue
         if has_silent_session(record):

@@ -213,7 +213,7 @@ def _charge_setting(
     if isinstance(setting, OnService):
         if (given := setting.instance) is not None:
             for instance_id in (given.id, *setting.ids):
-                record = (catalog.service(given.service) or {}).get(instance_id)
+                record = catalog.find(given.service, instance_id)
                 if record is not None and record.revision == catalog.revision:
                     _recount(catalog, (given.service, instance_id), writer)
     elif isinstance(setting, OnNode):
@@ -319,7 +319,7 @@ def _charge_of_check(
     to the identity that sent the command, provided that this identity may register the service.
     """
     key = command.service, command.id
-    record = (catalog.service(command.service) or {}).get(command.id)
+    record = catalog.find(command.service, command.id)
     share, writer = catalog.owners.owned.get(key), catalog.identities.by_name.get(name)
     may_own = writer is not None and may_register(writer.grants, command.service)
     if record is None or (share is None and not may_own):
@@ -356,4 +356,4 @@ def _find(catalog: Catalog, resource: Resource) -> object:
         return catalog.sessions.find(name)
     if kind == LOCK_SESSION:
         return catalog.lock_sessions.find(name)
-    return (catalog.service(kind) or {}).get(name)
+    return catalog.find(kind, name)

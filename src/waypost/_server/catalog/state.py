@@ -214,6 +214,11 @@ class Catalog:
         """
         return self.services.by_name.get(name)
 
+    def find(self, name: ServiceName, instance_id: InstanceId) -> Record | None:
+        """Return the record of an instance, or None if it is not registered."""
+        service = self.services.by_name.get(name)
+        return None if service is None else service.get(instance_id)
+
     def routing(self, name: ServiceName) -> RoutingRule | None:
         """Return a service's routing rule, which may exist while the service has no instances."""
         return self.routing_rules.get(name)

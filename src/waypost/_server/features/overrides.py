@@ -173,7 +173,7 @@ def validate_override(catalog: Catalog, command: Override) -> None:
             "Shorten it.",
             field="why",
         )
-    record = (catalog.service(command.service) or {}).get(command.id)
+    record = catalog.find(command.service, command.id)
     placeholder = Instance(command.service, command.id, "localhost", NO_PORT)
     validate_instance(
         overridden(Register(placeholder if record is None else record.instance), values).instance

@@ -86,6 +86,7 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "at_site": lambda v: v.at_site("b").record(SECRET, "i"),
     "across_sites": lambda v: v.across_sites(frozenset("b")).record(AT_B, "i"),
     "catalog.service": lambda v: v.catalog.service(SECRET),
+    "catalog.find": lambda v: v.catalog.find(SECRET, "i"),
     "catalog.service_revision": lambda v: v.catalog.service_revision(SECRET),
     "catalog.records": lambda v: v.catalog.records(SECRET),
     "catalog.rows": lambda v: v.catalog.rows(SECRET),

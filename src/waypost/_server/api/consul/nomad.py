@@ -70,7 +70,7 @@ def original_check(
     found = [
         (record, state)
         for key in features.registry.node.catalog.checks.owners(node, check_id)
-        if catalog.shows(key[0]) and (record := (catalog.service(key[0]) or {}).get(key[1]))
+        if catalog.shows(key[0]) and (record := catalog.find(*key))
         for state in catalog.checks.own(key)
         if state.check.id == check_id
     ]
@@ -89,7 +89,7 @@ def job_check(
 ) -> CheckState | None:
     """Return the check with this id on a node if the ``nomad`` grant covers it, or None."""
     state = original_check(features, catalog, node, check_id) if is_nomad_of(node) else None
-    record = state and (catalog.service(state.service) or {}).get(state.id)
+    record = state and catalog.find(state.service, state.id)
     return state if record and is_of_job(record) else None
 
 

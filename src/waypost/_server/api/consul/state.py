@@ -123,7 +123,7 @@ class ConsulState:
         """Return the instances that name a node, sorted by service and id."""
         catalog = self.reads.catalog
         keys = await sorted_cooperatively(list(catalog.nodes.each_on(name)))
-        records = ((catalog.service(service) or {}).get(each) for service, each in keys)
+        records = (catalog.find(service, each) for service, each in keys)
         return [record async for record in cooperatively(records) if record is not None]
 
     def has_node(self, name: NodeName) -> bool:

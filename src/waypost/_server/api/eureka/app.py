@@ -216,7 +216,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
     async def _store_unless_older(
         self, instance: Instance, info: InstanceInfo, sender: str
     ) -> None:
-        held = (self.reads.catalog.service(instance.service) or {}).get(instance.id)
+        held = self.reads.catalog.find(instance.service, instance.id)
         if held is not None and 0 < info.dirty_ms < dirty_ms_of(held):
             # The request was delayed or retried. As in Eureka, it only renews the newer lease.
             with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
@@ -279,7 +279,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         status, overrides = read_status(query.get("value", ""), "value"), self.features.overrides
         require(SetHealth(*key, "passing"))
         await self.reads.make_fresh(_LATEST)
-        record = (self.reads.catalog.service(key[0]) or {}).get(key[1])
+        record = self.reads.catalog.find(*key)
         # Eureka's client libraries add their timestamp when they change their own status.
         is_own = "lastDirtyTimestamp" in query or (
             record is not None and record.instance.host == request.client.address

@@ -350,7 +350,7 @@ class CatalogView:
 
     def instance(self, service: ServiceName, instance_id: InstanceId, form: Form) -> bytes | None:
         """Encode the instance with this Waypost id, or return None if it does not exist."""
-        record = (self._reads.catalog.service(service) or {}).get(instance_id)
+        record = self._reads.catalog.find(service, instance_id)
         if record is None:
             return None
         # A spare sees itself as UP, so the other instances matter only to a suspect one.

@@ -58,7 +58,7 @@ class Standby:
         self._has_called = False
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):
-            held = (self._reads.catalog.service(own.instance.service) or {}).get(instance_id)
+            held = self._reads.catalog.find(own.instance.service, instance_id)
             if held is None or held.suspect:
                 instance = replace(own.instance, incarnation=0)
                 due.append(Register(instance, own.session, own.health, own.why, own.cause))

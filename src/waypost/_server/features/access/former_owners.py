@@ -49,7 +49,7 @@ class FormerOwners:
 
     def _note_check(self, command: PutCheck) -> None:
         catalog, key = self._node.catalog, (command.service, command.id)
-        record = (catalog.service(command.service) or {}).get(command.id)
+        record = catalog.find(command.service, command.id)
         if record is None or (place := (record.instance.node, command.check.id)) in self._checks:
             return
         # After a restart of this node, several instances may have the id, and any may be a copy.

@@ -13,11 +13,11 @@ from waypost._server.features.checks.probe_result import ProbeResult
 def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     """Return the result of an alias check, based on the health of its target instance."""
     target, (service, instance_id) = state.check.target, alias_target(state.check)
-    record = (catalog.service(service) or {}).get(instance_id)
+    record = catalog.find(service, instance_id)
     if record is None:
         return ProbeResult("critical", f"Instance {target} is not registered.")
     health, held = record.health, catalog.checks.instances.get((service, instance_id))
-    owner = (catalog.service(state.service) or {}).get(state.id)
+    owner = catalog.find(state.service, state.id)
     is_suspect = record.suspect
     if held is not None and owner is not None and owner.instance.node == record.instance.node:
         counted = [each for each in held.checks if held.is_evicted or not each.is_silent]

@@ -64,7 +64,7 @@ def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
     if check.runs_on or not _is_on_loopback(check):
         return check.runs_on
     service, instance_id, node, _ = key
-    record = (catalog.service(service) or {}).get(instance_id)
+    record = catalog.find(service, instance_id)
     return node if record is None else record.instance.node
 
 
@@ -79,7 +79,7 @@ def has_agent(catalog: Catalog, key: CheckKey, check: Check) -> bool:
 def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:
     """Return a copy of a check with its loopback address replaced by the instance's host."""
     service, instance_id, _, _ = key
-    record = (catalog.service(service) or {}).get(instance_id)
+    record = catalog.find(service, instance_id)
     return check if record is None else at_host(check, record.instance.host)
 
 

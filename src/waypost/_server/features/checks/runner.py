@@ -327,7 +327,7 @@ class CheckRunner:
         if not is_remote(check) or not result.is_refused:
             return is_remote(check)
         catalog, state = self._node.catalog, entry.state
-        record = (catalog.service(state.service) or {}).get(state.id)
+        record = catalog.find(state.service, state.id)
         if record is None or (session := catalog.sessions.find(record.session)) is None:
             return False
         silent_ms = self._node.writes.cluster_ms(self._node.clock()) - state.since_ms

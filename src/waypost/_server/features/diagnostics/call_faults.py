@@ -101,7 +101,7 @@ class CallFaults:
     def _is_unreached(self, key: InstanceKey) -> bool:
         """Return True if a failed test is about a usable instance. Forget it if it is outdated."""
         failed, (service, instance_id) = self._reachability.failed, key
-        record = (self._node.catalog.service(service) or {}).get(instance_id)
+        record = self._node.catalog.find(service, instance_id)
         if (
             record is None
             or (record.instance.host, record.instance.port) != failed.get(key, ())[:2]

@@ -101,8 +101,7 @@ class LoadRounds:
         # ids.
         self._reporters.add((load.id, load.process % 64))
         if load.service in self._listeners:
-            records = self._catalog().service(load.service)
-            record = records.get(load.id) if records else None
+            record = self._catalog().find(load.service, load.id)
             weight = record.instance.weight if record else None
             self._services[load.service].add(load, weight or 1.0)
         if self._timer is None:

@@ -25,7 +25,7 @@ def validate_incarnation(
 
     The check is skipped if ``incarnation`` is 0.
     """
-    record = (catalog.service(service) or {}).get(instance_id) if incarnation > 0 else None
+    record = catalog.find(service, instance_id) if incarnation > 0 else None
     if record is not None and incarnation < record.instance.incarnation:
         unwrap(superseded(instance_id, incarnation, record.instance.incarnation))
 
@@ -64,5 +64,5 @@ def without_old_checks(
 
 def _is_reached(catalog: Catalog, instance: Instance) -> bool:
     """Return True if the registered instance has the requested incarnation or a newer one."""
-    record = (catalog.service(instance.service) or {}).get(instance.id)
+    record = catalog.find(instance.service, instance.id)
     return record is not None and record.instance.incarnation >= instance.incarnation

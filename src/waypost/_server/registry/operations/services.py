@@ -381,7 +381,7 @@ class NodeRegistry:
 
     def is_connected(self, service: str, instance_id: str) -> bool:
         """Return True if an instance is kept alive by a connection rather than by renewals."""
-        record = (self.visible().catalog.service(service) or {}).get(instance_id)
+        record = self.visible().catalog.find(service, instance_id)
         return record is not None and record.session not in ("", _lease_of(service, instance_id))
 
     def holdings(self, session_id: str) -> list[Holding]:

@@ -45,6 +45,9 @@ class MergedCatalog:
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
         return self._lookups.find(name).instances
 
+    def find(self, name: ServiceName, instance_id: InstanceId) -> Record | None:
+        return (self.service(name) or {}).get(instance_id)
+
     def routing(self, name: ServiceName) -> RoutingRule | None:
         """Return the rule of the site that serves a name's calls."""
         return self._lookups.find(name).rule

@@ -168,6 +168,10 @@ class FilteredCatalog:
         self.require(name)
         return self._whole.service(name)
 
+    def find(self, name: ServiceName, instance_id: InstanceId) -> Record | None:
+        self.require(name)
+        return self._whole.find(name, instance_id)
+
     def routing(self, name: ServiceName) -> RoutingRule | None:
         self.require(name)
         return self._whole.routing(name)

@@ -82,7 +82,7 @@ class InstanceIndex(Generic[_Key]):
 
     def _verified(self, key: _Key, place: InstanceKey) -> Record | None:
         """Return an indexed instance, or remove the entry and return None if it is stale."""
-        record = (self._reads.catalog.service(place[0]) or {}).get(place[1])
+        record = self._reads.catalog.find(*place)
         if record is not None and key in self._keys_of(record):
             return record
         hints = self._hints.get(key)

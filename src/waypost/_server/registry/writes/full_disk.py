@@ -216,7 +216,7 @@ def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) 
 
 
 def _is_usable(name: str, instance_id: str, catalog: Catalog) -> bool:
-    record = (catalog.service(name) or {}).get(instance_id)
+    record = catalog.find(name, instance_id)
     return record is not None and is_resolvable(record)
 
 

@@ -44,7 +44,7 @@ async def readiness_of(node: Node, request: ReadyRequest) -> ReadyStatus:
 async def _state_of(catalog: Catalog, service: ServiceName, request: ReadyRequest) -> ReadyState:
     rule = catalog.routing(service) or RoutingRule()
     # Every hook polls with its id, which must not need a scan of a large service.
-    named = (catalog.service(service) or {}).get(request.instance)
+    named = catalog.find(service, request.instance)
     versions, is_healthy, is_circular = set[str](), False, False
     async for record in cooperatively([named] if named else catalog.records(service)):
         if _matches(record, request) and (named or record.health != "draining"):
