@@ -162,6 +162,16 @@ def may_request(identity: Identity, kind: int, service: ServiceName = "") -> boo
     return rule is not None and rule(identity.grants, service)
 
 
+def may_operate(identity: Identity, service: ServiceName) -> bool:
+    """Return True if the identity may operate a service, or all services if the name is empty."""
+    return identity.grants.admin or covers_service(identity.grants.operate, service)
+
+
+def may_inspect(identity: Identity, service: ServiceName) -> bool:
+    """Return True if the identity may see who calls a service and who has changed it."""
+    return identity.grants.viewer or may_operate(identity, service)
+
+
 def denied(identity: Identity, what: str) -> OperationDenied:
     """Build the error for a forbidden operation. ``what`` is a verb phrase, such as "drain 'a'"."""
     if identity.name in WITHOUT_TOKEN:

@@ -24,9 +24,15 @@ from waypost._protocol.overrides import (
 )
 from waypost._protocol.provider_wire import Drained
 from waypost._server.catalog.overrides import expiry_ms
+from waypost._server.catalog.permissions import may_operate
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, overridden
-from waypost._server.registry.auth.principals import PRINCIPAL, require, require_request
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    effective_identity,
+    require,
+    require_request,
+)
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
@@ -181,5 +187,4 @@ def validate_override(catalog: Catalog, command: Override) -> None:
 
 
 def _may_operate(service: str) -> bool:
-    principal = PRINCIPAL.get()
-    return principal is None or not principal.is_limited or principal.may_operate(service)
+    return may_operate(effective_identity(PRINCIPAL.get()), service)

@@ -23,7 +23,7 @@ from waypost._protocol.diagnostics import (
     state_of,
 )
 from waypost._protocol.routing import split_of
-from waypost._server.catalog.permissions import may_request
+from waypost._server.catalog.permissions import may_inspect, may_request
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.agents import AgentHealth, agents_of
 from waypost._server.features.diagnostics.call_faults import CallFaults
@@ -46,7 +46,7 @@ from waypost._server.features.traffic.views import (
     traffic_list,
     traffic_metrics,
 )
-from waypost._server.registry.auth.principals import PRINCIPAL, require_request
+from waypost._server.registry.auth.principals import PRINCIPAL, effective_identity, require_request
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
 from waypost._server.registry.metrics import Metric
@@ -96,8 +96,7 @@ class SampledCalls(msgspec.Struct, frozen=True):
 
 
 def _may_inspect(service: str) -> bool:
-    principal = PRINCIPAL.get()
-    return principal is None or not principal.is_limited or principal.may_inspect(service)
+    return may_inspect(effective_identity(PRINCIPAL.get()), service)
 
 
 def _is_in(namespace: str, name: str) -> bool:
@@ -195,12 +194,7 @@ class Diagnostics:
             states[health.state] += 1
             without_reports += health.traffic is None
             with_bad_calls += has_bad_calls(health)
-        principal = PRINCIPAL.get()
-        may_see = (
-            principal is None
-            or not principal.is_limited
-            or may_request(principal.identity, wire.CLUSTER)
-        )
+        may_see = may_request(effective_identity(PRINCIPAL.get()), wire.CLUSTER)
         members = self._members(reports) if may_see else []
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
         listed = services[offset : offset + limit]

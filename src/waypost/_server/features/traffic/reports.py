@@ -26,7 +26,7 @@ from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
-from waypost._server.registry.auth.principals import Principal, identity_name
+from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost._server.tenants import SharedLimit, tenant_of
@@ -281,19 +281,17 @@ def _by_version(rows: list[InstanceCounts]) -> dict[str, Counts]:
 
 def may_report(principal: Principal | None, source: TrafficSource, service: ServiceName) -> bool:
     """Return True if a principal may report a service's traffic as this source."""
-    if principal is None or not principal.is_limited:
-        return True
     # Like its load, only an instance itself may report the requests that it has served.
     kind = wire.LOAD if source == "provider" else wire.TRAFFIC
-    return may_request(principal.identity, kind, service)
+    return may_request(effective_identity(principal), kind, service)
 
 
 def require_report(
     principal: Principal | None, source: TrafficSource, service: ServiceName
 ) -> None:
     """Raise ``Denied`` unless ``may_report`` returns True."""
-    if principal is not None and not may_report(principal, source, service):
-        raise denied(principal.identity, f"report the traffic to {service!r}")
+    if not may_report(principal, source, service):
+        raise denied(effective_identity(principal), f"report the traffic to {service!r}")
 
 
 def validate_report(report: TrafficReport) -> None:

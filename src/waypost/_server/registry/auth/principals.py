@@ -33,7 +33,6 @@ from waypost._protocol.identities import (
     Grants,
     Identity,
     covers_namespace,
-    covers_service,
     sha256_of,
 )
 from waypost._protocol.trust_rules import rule_name_of
@@ -42,6 +41,7 @@ from waypost._server.catalog.permissions import (
     denied,
     denied_command,
     may,
+    may_inspect,
     may_request,
     sees_one_namespace,
     subject_of,
@@ -159,24 +159,12 @@ class Principal:
         """The values that decide a connection's names and limits. A change needs a reconnect."""
         return self.identity.grants.namespace, self.identity.grants.admin, self.is_limited
 
-    def may_operate(self, service: ServiceName) -> bool:
-        """Return True if the principal is an admin or has the ``operate`` grant for a service.
-
-        An empty service name checks for the grant on all services.
-        """
-        grants = self.identity.grants
-        return grants.admin or covers_service(grants.operate, service)
-
-    def may_inspect(self, service: ServiceName) -> bool:
-        """Return True if the principal may see who calls a service and who has changed it."""
-        return self.identity.grants.viewer or self.may_operate(service)
-
     def sees_authors(self, service: ServiceName) -> bool:
         """Return True if the principal may inspect everything that its watch of a name shows."""
         grants = self.identity.grants
         if not service and self.is_limited and sees_one_namespace(grants):
             return covers_namespace(grants.operate, grants.namespace)
-        return self.may_inspect(service)
+        return may_inspect(self.identity, service)
 
     def acting_as(self, identity: Identity) -> "Principal":
         """Return a copy that writes with another name or other grants, until it is refreshed."""
@@ -375,6 +363,14 @@ def using_principal(principal: Principal | None) -> Generator[None]:
         PRINCIPAL.reset(before)
 
 
+def effective_identity(principal: Principal | None) -> Identity:
+    """Return the identity whose grants apply to a request, which is an admin if none apply.
+
+    The result does not show that a client has authenticated.
+    """
+    return principal.identity if principal is not None and principal.is_limited else _OPERATOR
+
+
 def identity_name(principal: Principal | None) -> str:
     """Return the name of a principal's identity, or "" if the client has sent no token."""
     return principal.identity.name if principal and principal.has_token else ""
@@ -457,5 +453,4 @@ def note_listing() -> None:
 
 def is_allowed(command: Command) -> bool:
     """Return True if the current principal may run a command."""
-    principal = PRINCIPAL.get()
-    return principal is None or not principal.is_limited or may(principal.identity, command)
+    return may(effective_identity(PRINCIPAL.get()), command)

@@ -33,7 +33,7 @@ from waypost._protocol.host_port import split_host_port
 from waypost._protocol.provider_wire import Drained, Outcomes
 from waypost._protocol.wire import Consistency, Holding, NodeStatus
 from waypost._server.catalog.leases import has_silent_session
-from waypost._server.catalog.permissions import may_request
+from waypost._server.catalog.permissions import may_inspect, may_request
 from waypost._server.catalog.rows import has_address_of
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX
 from waypost._server.registry.auth.connections import ConnectionTracker
@@ -41,6 +41,7 @@ from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     Principal,
+    effective_identity,
     origin_of,
     require,
     require_request,
@@ -406,11 +407,8 @@ class NodeRegistry:
     async def cluster(self, request: ClusterRequest) -> ClusterState:
         """List or change the members of the cluster, or raise the cluster version."""
         require_request(wire.CLUSTER, "view or change cluster members")
-        node, peers, principal = self.node, self.node.peers, PRINCIPAL.get()
-        is_limited = (
-            principal is not None and principal.is_limited and not principal.identity.grants.admin
-        )
-        if is_limited and request.operation != "status":
+        node, peers = self.node, self.node.peers
+        if request.operation != "status" and not effective_identity(PRINCIPAL.get()).grants.admin:
             raise Denied("Only an admin may change the cluster. Use an admin token.")
         if request.operation == "upgrade":
             await node.barrier()
@@ -430,16 +428,13 @@ class NodeRegistry:
 
         Warnings about other clients are included only if the principal may inspect all services.
         """
-        principal = principal or PRINCIPAL.get()
-        limited = None
-        if principal is not None and principal.is_limited and not principal.may_inspect(""):
-            limited = principal.identity
+        identity = effective_identity(principal or PRINCIPAL.get())
         return status_of(
             self.node,
             self._sites,
             self.cluster_version.builds(),
-            names_clients=limited is None,
-            shows=lambda name: limited is None or may_request(limited, wire.RESOLVE, name),
+            names_clients=may_inspect(identity, ""),
+            shows=partial(may_request, identity, wire.RESOLVE),
             http_port=self.port_of("http"),
             https_port=self.port_of("https"),
         )
