@@ -8,6 +8,7 @@ import msgspec
 from waypost._protocol.commands import Refused
 from waypost._protocol.health_checks import CheckKey
 from waypost._protocol.identities import Quota
+from waypost._server.indexes import add_count
 from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Rejected
 from waypost.model import InstanceKey
@@ -132,9 +133,8 @@ class OwnerTable:
                 del self._rule_totals[tenant]
         if kind in _CAPPED:
             added = (before is _NOTHING) - (after is _NOTHING)
-            self._by_kind[tenant, kind] += after.bytes - before.bytes if kind == KEY else added
-            if not self._by_kind[tenant, kind]:
-                del self._by_kind[tenant, kind]
+            change = after.bytes - before.bytes if kind == KEY else added
+            add_count(self._by_kind, (tenant, kind), change)
 
     def overrun(self, name: str, quota: Quota) -> Refused | None:
         """Return a refusal if an identity or its tenant already uses more than it may."""

@@ -69,6 +69,7 @@ from waypost._server.features.checks.schedule import (
     second_s,
 )
 from waypost._server.features.checks.ttl_checks import TtlChecks
+from waypost._server.indexes import discard_from
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import cooperatively
@@ -161,7 +162,7 @@ class CheckRunner:
         self._random = Random()  # This generator is only used for jitter.
         self._loop = asyncio.get_running_loop()
         self._roster = Roster()
-        self._aliases: dict[ServiceName, set[RosterEntry]] = {}
+        self._aliases: dict[ServiceName, dict[RosterEntry, None]] = {}
         """The alias checks that this node runs, by target service."""
         self._changed_targets: dict[ServiceName, None] = {}
         """The services whose alias checks are waiting to be reevaluated."""
@@ -287,7 +288,7 @@ class CheckRunner:
             elif check.kind != "manual":
                 if check.kind == "alias":
                     entry.follows, _ = alias_target(check)
-                    self._aliases.setdefault(entry.follows, set()).add(entry)
+                    self._aliases.setdefault(entry.follows, {})[entry] = None
                 spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
                 self._probe_in(entry, self._random.random() * spread_s)
             self._reaper.restart(entry)  # This node does not know how much time has counted.
@@ -302,11 +303,8 @@ class CheckRunner:
         return machine if check.runs_on or machine in nodes else ""
 
     def _stop_check(self, entry: RosterEntry) -> None:
-        if entry.follows:
-            self._aliases[entry.follows].discard(entry)
-            if not self._aliases[entry.follows]:
-                del self._aliases[entry.follows]
-            entry.follows = ""
+        discard_from(self._aliases, entry.follows, entry)
+        entry.follows = ""
         self.mine -= entry.is_mine
         entry.is_mine = False
         for timer in (entry.timer, entry.second, entry.reap):

@@ -18,6 +18,7 @@ import msgspec
 from waypost._balance.load_weights import REPORT_S, LoadWeights
 from waypost._protocol import wire
 from waypost._server.catalog.state import Catalog
+from waypost._server.indexes import discard_from
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
@@ -65,20 +66,17 @@ class LoadRounds:
         self.round_s = REPORT_S
         self._channel = peers.channel("load", self._take_relayed)
         self._services: dict[ServiceName, LoadWeights] = defaultdict(LoadWeights)
-        self._listeners: dict[ServiceName, set[Listener]] = {}
+        self._listeners: dict[ServiceName, dict[Listener, None]] = {}
         self._uneven: set[ServiceName] = set()
         self._unrelayed: list[LoadReport] = []
         self._reporters: set[tuple[str, int]] = set()
         self._timer: asyncio.TimerHandle | None = None
 
     def listen(self, service: ServiceName, listener: Listener) -> None:
-        self._listeners.setdefault(service, set()).add(listener)
+        self._listeners.setdefault(service, {})[listener] = None
 
     def forget(self, service: ServiceName, listener: Listener) -> None:
-        listeners = self._listeners.get(service, set())
-        listeners.discard(listener)
-        if not listeners:
-            self._listeners.pop(service, None)
+        discard_from(self._listeners, service, listener)
 
     def report(self, load: LoadReport) -> None:
         """Validate and record a client's load report, and queue it for the other nodes."""

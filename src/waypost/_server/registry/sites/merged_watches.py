@@ -15,6 +15,7 @@ from time import thread_time
 from typing import Final
 
 from waypost._server.catalog.rows import Records
+from waypost._server.indexes import discard_from
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.registry.sites.lookup import Lookups
 from waypost._server.runtime.scheduler import scheduler
@@ -38,7 +39,7 @@ class MergedWatches:
     def __init__(self, revision: Callable[[], int], lookups: Lookups) -> None:
         self._revision = revision
         self._lookups = lookups
-        self._by_name: dict[ServiceName, set[_MergingReader]] = {}
+        self._by_name: dict[ServiceName, dict[_MergingReader, None]] = {}
         self._outdated: set[_MergingReader] = set()
         self._round: asyncio.Handle | None = None
         self._rests_until = 0.0
@@ -58,7 +59,7 @@ class MergedWatches:
         merging.watcher = begin_here(merging)
         merging.has_begun = True
         for name in names:
-            self._by_name.setdefault(name, set()).add(merging)
+            self._by_name.setdefault(name, {})[merging] = None
         if merging.is_resuming:
             self._outdated.add(merging)
             self._plan_round()
@@ -68,16 +69,14 @@ class MergedWatches:
         """Stop sending changes from remote sites to a watcher that has ended."""
         if isinstance(reader := watcher.reader, _MergingReader):
             self._outdated.discard(reader)
-            for name in self._by_name.keys() & reader.names:
-                self._by_name[name].discard(reader)
-                if not self._by_name[name]:
-                    del self._by_name[name]
+            for name in reader.names:
+                discard_from(self._by_name, name, reader)
 
     def changed(self, names: Iterable[ServiceName]) -> None:
         """Schedule a snapshot for each watch on a service name whose instances may have changed."""
         for name in names:
             if name in self._by_name:
-                self._outdated |= self._by_name[name]
+                self._outdated.update(self._by_name[name])
                 self._plan_round()
 
     def _plan_round(self) -> None:
