@@ -39,7 +39,7 @@ from waypost._server.catalog.nodes import drop_node, put_node
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
 from waypost.model import InstanceId, Record
-from waypost.model._limits import INSTANCES_PER_SERVICE_MAX, OPERATIONS_MAX
+from waypost.model._limits import OPERATIONS_MAX
 
 IMPLIED_REVISION: Final = 1
 """The revision to report for a node that is in use but was never registered explicitly."""
@@ -91,14 +91,10 @@ def is_read(operation: Operation) -> bool:
 
 
 def transact(catalog: Catalog, command: Transact) -> Outcome:
-    if len(command.operations) <= OPERATIONS_MAX and all(
-        _cannot_miss(catalog, each) for each in command.operations
-    ):
-        return _encoder.encode(_attempt(catalog, command.operations, catalog)[1])
-    operations = command.operations[:OPERATIONS_MAX]
+    operations = command.operations
+    if len(operations) > OPERATIONS_MAX:
+        return _encoder.encode(Transacted([], [(OPERATIONS_MAX, Miss("too-large"))]))
     draft, done = _attempt(catalog, operations)
-    if len(command.operations) > OPERATIONS_MAX:
-        done = Transacted([], [*done.missed, (OPERATIONS_MAX, Miss("too-large"))])
     if not done.missed:
         draft.commit()
         for each in operations:
@@ -113,35 +109,14 @@ def rehearse(catalog: Catalog, operations: list[Operation]) -> Transacted:
     return _attempt(catalog, operations)[1]
 
 
-def _cannot_miss(catalog: Catalog, operation: Operation) -> bool:
-    """Return True for an unconditional service write that cannot fail.
-
-    A transaction that consists only of such operations needs no dry run.
-    """
-    return (
-        isinstance(operation, OnService)
-        and operation.verb == "set"
-        and operation.cas < 0
-        and (operation.is_server or operation.node in catalog.nodes.entries)
-        and operation.instance is not None
-        and not operation.instance.incarnation
-        and len(catalog.services.by_name.get(operation.instance.service, ()))
-        <= INSTANCES_PER_SERVICE_MAX - OPERATIONS_MAX
-    )
-
-
-def _attempt(
-    catalog: Catalog, operations: list[Operation], target: Catalog | None = None
-) -> tuple[Draft, Transacted]:
+def _attempt(catalog: Catalog, operations: list[Operation]) -> tuple[Draft, Transacted]:
     """Run a transaction's operations, and return the uncommitted key changes and the result.
 
-    Node, service and check operations run on ``target``. By default, they run on a copy-on-write
-    view, so the catalog is not modified.
+    Node, service and check operations run on a copy-on-write view, so the catalog is not modified.
     """
     draft = Draft(catalog)
-    if target is None:
-        others = [each for each in operations if isinstance(each, CatalogOperation)]
-        target = catalog if all(map(is_read, others)) else catalog.overlaid()
+    others = [each for each in operations if isinstance(each, CatalogOperation)]
+    target = catalog if all(map(is_read, others)) else catalog.overlaid()
     pairs: list[Pair] = []
     found: list[TransactionEntry] = []
     missed: list[tuple[int, Miss]] = []
