@@ -316,6 +316,19 @@ _TableFrame = (
     | _Crashes
     | _Restored
 )
+_PLAIN_TABLES: Final[dict[type[_TableFrame], tuple[Callable[[Catalog], dict[Any, Any]], int]]] = {
+    _CheckRevisions: (lambda catalog: catalog.checks.revisions, _CHECKED_PER_FRAME),
+    _Arrivals: (lambda catalog: catalog.nodes.arrivals, _ROWS_PER_FRAME),
+    _Layers: (lambda catalog: catalog.overrides.layers, _CHECKED_PER_FRAME),
+    _Gone: (lambda catalog: catalog.overrides.gone, _ROWS_PER_FRAME),
+    _Rules: (lambda catalog: catalog.routing_rules, _CHECKED_PER_FRAME),
+    _Declared: (lambda catalog: catalog.declarations.services, _CHECKED_PER_FRAME),
+    _Namespaces: (lambda catalog: catalog.declarations.namespaces, _ROWS_PER_FRAME),
+    _Sources: (lambda catalog: catalog.declarations.sources, _ROWS_PER_FRAME),
+    _Crashes: (lambda catalog: catalog.crashes, _ROWS_PER_FRAME),
+}
+"""The dict and the rows per frame of each table without an index, in the order of a snapshot."""
+
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
 _AccessFrame = _Access | _Identities | _Logouts | _Trusted | _Owned
 _Payload = (
@@ -412,19 +425,14 @@ def _captured(
     lock_sessions, events = catalog.lock_sessions, catalog.events
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
     checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
-    entries, revisions = nodes.entries.copy(), checks.revisions.copy()
-    arrivals = nodes.arrivals.copy()
-    layers, gone = catalog.overrides.layers.copy(), catalog.overrides.gone.copy()
-    table_rows = len(checked) + len(of_nodes) + len(entries) + len(revisions) + len(arrivals)
-    rules = catalog.routing_rules.copy()
+    entries = nodes.entries.copy()
     restores = [(catalog.restored_as, catalog.restored_ms)] if catalog.restored_as else []
-    table_rows += len(layers) + len(gone) + len(rules) + len(restores)
-    declared = catalog.declarations.services.copy()
-    namespaces = catalog.declarations.namespaces.copy()
-    sources = catalog.declarations.sources.copy()
-    table_rows += len(declared) + len(namespaces) + len(sources)
-    crashes = catalog.crashes.copy()
-    table_rows += len(crashes)
+    table_rows = len(checked) + len(of_nodes) + len(entries) + len(restores)
+    plain_tables: list[Iterable[_Payload]] = []
+    for frame, (table_of, rows_per_frame) in _PLAIN_TABLES.items():
+        table = table_of(catalog).copy()
+        table_rows += len(table)
+        plain_tables.append(map(frame, _batches(table.items(), rows_per_frame)))
     head = _SnapshotHead(
         MAGIC,
         FORMAT,
@@ -450,15 +458,8 @@ def _captured(
         _session_frames(sessions),
         _origin_frames(origins.windows(), origins.bulk()),
         _service_frames(services),
-        _check_frames(checked, of_nodes, entries, revisions),
-        map(_Arrivals, _batches(arrivals.items())),
-        map(_Layers, _batches(layers.items(), _CHECKED_PER_FRAME)),
-        map(_Gone, _batches(gone.items())),
-        map(_Rules, _batches(rules.items(), _CHECKED_PER_FRAME)),
-        map(_Declared, _batches(declared.items(), _CHECKED_PER_FRAME)),
-        map(_Namespaces, _batches(namespaces.items())),
-        map(_Sources, _batches(sources.items())),
-        map(_Crashes, _batches(crashes.items())),
+        _check_frames(checked, of_nodes, entries),
+        *plain_tables,
         map(_Restored, _batches(restores)),
         _rerouted_frames(catalog.rule_history) if with_history else (),
         _history_frames(catalog.history) if with_history else (),
@@ -539,7 +540,6 @@ def _check_frames(
     instances: dict[InstanceKey, CheckedInstance],
     node_checks: dict[NodeName, States],
     nodes: dict[NodeName, NodeEntry],
-    revisions: dict[ServiceName, Revision],
 ) -> Iterator[_Payload]:
     checked = (
         (*key, each.declared, each.why, each.checks, each.is_evicted)
@@ -548,7 +548,6 @@ def _check_frames(
     yield from map(_Checked, _batches(checked, _CHECKED_PER_FRAME))
     yield from map(_NodeChecks, _batches(node_checks.items(), _CHECKED_PER_FRAME))
     yield from map(_Nodes, _batches(nodes.values(), _CHECKED_PER_FRAME))
-    yield from map(_CheckRevisions, _batches(revisions.items(), _CHECKED_PER_FRAME))
 
 
 def _batches(rows: Iterable[object], count: int = _ROWS_PER_FRAME) -> Iterator[Any]:
@@ -807,27 +806,12 @@ class _Loader:
             case _Nodes():
                 for entry in payload.rows:
                     nodes.set_entry(entry.name, entry)
-            case _CheckRevisions():
-                checks.revisions.update(payload.rows)
-            case _Arrivals():
-                nodes.arrivals.update(payload.rows)
-            case _Layers():
-                self._catalog.overrides.layers.update(payload.rows)
-            case _Gone():
-                self._catalog.overrides.gone.update(payload.rows)
-            case _Rules():
-                self._catalog.routing_rules.update(payload.rows)
-            case _Declared():
-                self._catalog.declarations.services.update(payload.rows)
-            case _Namespaces():
-                self._catalog.declarations.namespaces.update(payload.rows)
-            case _Sources():
-                self._catalog.declarations.sources.update(payload.rows)
-            case _Crashes():
-                self._catalog.crashes.update(payload.rows)
             case _Restored():
                 for row in payload.rows:
                     self._catalog.restored_as, self._catalog.restored_ms = row
+            case _:
+                table_of, _ = _PLAIN_TABLES[type(payload)]
+                table_of(self._catalog).update(payload.rows)
 
     def _take_keyspace(self, payload: _KeyspaceFrame) -> None:
         keys, lock_sessions = self._catalog.keys, self._catalog.lock_sessions
