@@ -33,8 +33,8 @@ from waypost._server.catalog.lock_sessions import end_without_checks
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state
 from waypost._server.catalog.tables.ownership import NODE
-from waypost._server.catalog.tables.services import key_of, unknown_service
-from waypost.errors import Invalid, Rejected, UnknownCheck, UnknownInstance
+from waypost._server.catalog.tables.services import key_of, not_registered
+from waypost.errors import Invalid, Rejected, UnknownCheck
 from waypost.model import Health, Instance, InstanceKey, Record, ServiceName, Silence
 from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
@@ -260,17 +260,8 @@ def _owner(
         )
     if command.node:
         return None
-    service = catalog.services.by_name.get(command.service)
-    record = None if service is None else service.get(command.id)
-    if service is None:
-        return unknown_service(command.service)
-    if record is None:
-        return Refused(
-            UnknownInstance.code,
-            f"The service {command.service!r} has no instance {command.id!r}. Register the "
-            "instance before its checks.",
-        )
-    return record
+    key = command.service, command.id
+    return catalog.find(*key) or not_registered(catalog.services, *key)
 
 
 def _undo_evictions(catalog: Catalog, session: CheckState) -> None:

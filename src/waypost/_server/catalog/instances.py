@@ -36,7 +36,7 @@ from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.catalog.tables.overrides import overridden
-from waypost._server.catalog.tables.services import ServiceEntry, unknown_service
+from waypost._server.catalog.tables.services import ServiceEntry, not_registered
 from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
 from waypost.model import LANE_MARK, Cause, InstanceId, Record, SessionId
@@ -323,19 +323,11 @@ def _find(
 ) -> tuple[ServiceEntry, Record] | Refused:
     """Look up the instance that a command targets, and check the incarnation if one is given."""
     name, instance_id, incarnation = command.service, command.id, command.incarnation
-    service = catalog.services.by_name.get(name)
-    if service is None:
-        return unknown_service(name)
-    record = service.get(instance_id)
-    if record is None:
-        return Refused(
-            UnknownInstance.code,
-            f"The service {name!r} has no instance {instance_id!r}. The instance was removed or "
-            "never registered.",
-        )
+    if (record := catalog.find(name, instance_id)) is None:
+        return not_registered(catalog.services, name, instance_id)
     held = record.instance.incarnation
     if not incarnation or incarnation == held:
-        return service, record
+        return catalog.services.by_name[name], record
     if incarnation < held:
         return superseded(instance_id, incarnation, held)
     return Refused(

@@ -27,8 +27,8 @@ from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, Layer, overridden
 from waypost._server.catalog.tables.ownership import OVERRIDE, Resource, override_resource
-from waypost._server.catalog.tables.services import key_of, unknown_service
-from waypost.errors import Invalid, UnknownInstance
+from waypost._server.catalog.tables.services import key_of, not_registered
+from waypost.errors import Invalid
 from waypost.model import InstanceKey, Record
 
 RETAINED_MS: Final = 120_000
@@ -74,18 +74,11 @@ def _override(catalog: Catalog, command: Override) -> Outcome:
             f"The override would have {size} bytes, but the limit is {VALUES_BYTES_MAX}. Use less "
             "metadata.",
         )
-    service = catalog.services.by_name.get(command.service)
-    before: Record | None = None if service is None else service.get(command.id)
-    if service is None or before is None:
-        if layer is not None:
-            _store(catalog, key, values, None)
-            return 0
-        if service is None:
-            return unknown_service(command.service)
-        return Refused(
-            UnknownInstance.code,
-            f"The service {command.service!r} has no instance {command.id!r}. Register it first.",
-        )
+    if (before := catalog.find(*key)) is None:
+        if layer is None:
+            return not_registered(catalog.services, *key)
+        _store(catalog, key, values, None)
+        return 0
     provided = _provided(catalog, before)
     # A registration that was built from the record can arrive after the maintenance has ended.
     ends_maintenance = "enabled" in command.reset and is_maintenance(provided.cause)
@@ -100,7 +93,7 @@ def _override(catalog: Catalog, command: Override) -> Outcome:
     if record != before:
         since_ms = before.since_ms if health == before.health else catalog.now_ms
         record = replace(record, since_ms=since_ms, revision=catalog.revision)
-        catalog.services.put(service, before, record)
+        catalog.services.put(catalog.services.by_name[command.service], before, record)
     return 0
 
 

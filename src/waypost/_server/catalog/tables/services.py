@@ -8,7 +8,7 @@ from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.overlay import overlay
 from waypost._server.catalog.rows import Row, pack, unpack
-from waypost.errors import UnknownService
+from waypost.errors import UnknownInstance, UnknownService
 from waypost.model import (
     ChangeKind,
     InstanceId,
@@ -205,8 +205,14 @@ def key_of(record: Record) -> InstanceKey:
     return record.instance.service, record.instance.id
 
 
-def unknown_service(name: ServiceName) -> Refused:
-    """Build the error for a command that refers to a service that has no instances."""
+def not_registered(services: ServiceTable, name: ServiceName, instance_id: InstanceId) -> Refused:
+    """Build the error for a command that refers to an unknown service or instance."""
+    if name in services.by_name:
+        return Refused(
+            UnknownInstance.code,
+            f"The service {name!r} has no instance {instance_id!r}. The instance was removed or "
+            "never registered.",
+        )
     return Refused(
         UnknownService.code,
         f"The service {name!r} has no instances. Check the name, or register an instance first.",
