@@ -22,7 +22,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, LEASE_PREFIX, Session
 from waypost.errors import Invalid
-from waypost.model import Attachment, Record, SessionId, Silence
+from waypost.model import Attachment, Cause, Record, SessionId, Silence
 
 WHY_LEASE_EXPIRED = "lease expired"
 
@@ -55,10 +55,7 @@ def detach(catalog: Catalog, command: Detach) -> Outcome:
     session = catalog.sessions.find(command.session)
     if session is None:
         return unknown_session(command.session)
-    for record in catalog.held(session):
-        service = catalog.services.by_name[record.instance.service]
-        remove(catalog, service, record, "session ended")
-    _close(catalog, session)
+    _close(catalog, session, "session ended", "removed")
     return 0
 
 
@@ -83,12 +80,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
     session = _attached(catalog, command)
     if session is None:
         return 0
-    records = catalog.held(session)
-    for record in records:
-        service = catalog.services.by_name[record.instance.service]
-        remove(catalog, service, record, command.why or WHY_LEASE_EXPIRED, "lost")
-    _close(catalog, session)
-    return len(records)
+    return _close(catalog, session, command.why or WHY_LEASE_EXPIRED, "lost")
 
 
 def sweep(catalog: Catalog, command: Sweep) -> Outcome:
@@ -144,8 +136,13 @@ def _trust(catalog: Catalog, session: Session) -> None:
             set_silence(catalog, record, None)
 
 
-def _close(catalog: Catalog, session: Session) -> None:
+def _close(catalog: Catalog, session: Session, why: str, cause: Cause) -> int:
+    """Remove a session with its instances, and return their number."""
+    records = catalog.held(session)
+    for record in records:
+        remove(catalog, catalog.services.by_name[record.instance.service], record, why, cause)
     catalog.sessions.remove(session)
     catalog.owners.release((SESSION, session.id))
     catalog.applied.reattached.append(session.id)
     session_ended(catalog, session.id)
+    return len(records)
