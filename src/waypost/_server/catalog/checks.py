@@ -70,23 +70,18 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
             f"Another agent already has the name {command.node!r}. Give each machine its own host "
             "name or --name.",
         )
-    if command.status:
-        status, output = command.status, cut_output(command.output)
-    elif before is not None:
-        status, output = before.status, before.output
-    else:
-        status, output = "critical", cut_output(command.output)
-    state = CheckState(
-        command.service if record is None else record.instance.service,
-        "" if record is None else record.instance.id,
-        command.node,
-        command.check if before is None or before.check != command.check else before.check,
-        status,
-        output,
-        before.since_ms if before is not None and before.status == status else catalog.now_ms,
-        catalog.revision if before is None else before.revision,
-        before is not None and before.is_silent and not command.status,
+    owner = command.service, "" if record is None else command.id, command.node
+    output, now_ms = cut_output(command.output), catalog.now_ms
+    state = before or CheckState(
+        *owner, command.check, "critical", output, now_ms, catalog.revision
     )
+    if state.check != command.check:
+        state = replace(state, check=command.check)
+    if command.status:
+        since_ms = state.since_ms if state.status == command.status else now_ms
+        state = replace(
+            state, status=command.status, output=output, since_ms=since_ms, is_silent=False
+        )
     if state != before:
         _set_state(catalog, command.node, record, states, state)
         # The Consul API writes an instance and then its checks. Watchers must not see the instance

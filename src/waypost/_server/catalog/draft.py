@@ -107,10 +107,10 @@ class Draft:
     def put(self, command: PutKey) -> Pair | Miss:
         key, lock_sessions = command.key, self._catalog.lock_sessions
         before = self._find(key)
-        if command.cas >= 0 and command.cas != (0 if before is None else before.revision):
+        old = before or Pair(key, b"", 0, 0, "", created=self._catalog.revision, revision=0)
+        if command.cas >= 0 and command.cas != old.revision:
             return Miss("stale")
-        holder = "" if before is None else before.holder
-        lock_index = 0 if before is None else before.lock_index
+        holder, lock_index = old.holder, old.lock_index
         if command.acquire and command.acquire != holder:
             if lock_sessions.find(command.acquire) is None:
                 return Miss("unknown-holder", command.acquire)
@@ -123,13 +123,11 @@ class Draft:
             if holder != command.release:
                 return Miss("not-held", holder)
             holder = ""
-        revision = self._catalog.revision
-        created, known = (
-            (revision, revision) if before is None else (before.created, before.revision)
+        pair = Pair(
+            key, command.value, command.flags, lock_index, holder, old.created, old.revision
         )
-        pair = Pair(key, command.value, command.flags, lock_index, holder, created, known)
         if pair != before:
-            pair = msgspec.structs.replace(pair, revision=revision)
+            pair = msgspec.structs.replace(pair, revision=self._catalog.revision)
             self._changed[key] = pair
             self._steps.append(pair)
         return pair
