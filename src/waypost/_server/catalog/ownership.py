@@ -44,7 +44,6 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, may_register
-from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog import declarations
 from waypost._server.catalog.checks import CHECKS_MAX
 from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX
@@ -276,7 +275,7 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Resource, Sh
             # Removing a value must succeed even if the identity has reached its quota.
             return {} if command.values == NO_VALUES else {override_resource(key): share}
         case SetRouting(service, rule) if rule is not None:
-            active = (catalog.routing(service) or RoutingRule()).active_rollout
+            active = catalog.rule_of(service).active_rollout
             # Pausing or aborting a rollout must succeed even if the identity has reached its quota.
             # The start has paid for the plan. Only the verdict and its witnesses are added later.
             if rule.rollout and active and rule.rollout.plan == active.plan:

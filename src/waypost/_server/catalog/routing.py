@@ -12,7 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.commands import ActFor, Outcome, Refused, SetRouting
-from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog import rollouts
 from waypost._server.catalog.history import Author
@@ -72,11 +71,11 @@ def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
     if command.cas is not None:
         return command.rule
     service = command.service
-    before = catalog.routing_rules.get(service) or RoutingRule()
+    before = catalog.rule_of(service)
     if command.rule is not None:
         return replace(before, shares=command.rule.shares)
     is_needed = before.rollout is not None and service in catalog.services.by_name
-    if is_needed or catalog.declarations.is_automatic(service):
+    if is_needed or catalog.declarations.of(service).automatic:
         return replace(before, shares={})
     return None
 
@@ -84,8 +83,8 @@ def rule_after(catalog: Catalog, command: SetRouting) -> RoutingRule | None:
 def note_declared(catalog: Catalog, service: ServiceName) -> None:
     """Follow a declaration that the current write has added, changed or removed."""
     rule = catalog.routing_rules.get(service)
-    if catalog.declarations.is_automatic(service):
-        rule = rule or RoutingRule()
+    if catalog.declarations.of(service).automatic:
+        rule = catalog.rule_of(service)
         versions = list(filter(rule.accepts, _running(catalog, service)))
         _store(catalog, service, rollouts.accepting(rule, versions), Author())
         resource, author = (ROUTING, service), catalog.services.author.name
@@ -99,7 +98,7 @@ def note_version(catalog: Catalog, instance: Instance) -> None:
     """Judge the version of an instance that is about to be stored. Its service must have a rule."""
     service, version = instance.service, instance.version
     rule = catalog.routing_rules[service]
-    declared = catalog.declarations.services.get(service) or DeclaredService()
+    declared = catalog.declarations.of(service)
     if not ((declared.automatic or rule.rollout) and rollouts.is_new(rule, version)):
         return
     if catalog.applied.rerouted.count(service) >= _CHANGES_PER_ENTRY_MAX:
@@ -119,7 +118,7 @@ def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -
 
 def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by: Author) -> None:
     rules, applied = catalog.routing_rules, catalog.applied
-    before = (rules.get(service) or RoutingRule()).for_history()
+    before = catalog.rule_of(service).for_history()
     if rule is None:
         del rules[service]
         catalog.owners.release((ROUTING, service))

@@ -223,6 +223,10 @@ class Catalog:
         """Return a service's routing rule, which may exist while the service has no instances."""
         return self.routing_rules.get(name)
 
+    def rule_of(self, name: ServiceName) -> RoutingRule:
+        """Return a service's routing rule, or an empty rule with revision 0 if it has none."""
+        return self.routing_rules.get(name) or RoutingRule()
+
     @property
     def rules_revision(self) -> Revision:
         """The revision of the last change to any routing rule."""

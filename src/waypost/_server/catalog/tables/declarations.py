@@ -1,8 +1,12 @@
 """Store the declared services and namespaces."""
 
+from typing import Final
+
 from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, EntrySource
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost.model import ServiceName, namespace_of
+
+_UNDECLARED: Final = DeclaredService()
 
 
 class DeclarationTable:
@@ -19,22 +23,17 @@ class DeclarationTable:
         Code that deletes an identity or a trust rule must also delete its source.
         """
 
-    def is_automatic(self, name: ServiceName) -> bool:
-        """Return True if the registry rolls out the new versions of a service by itself."""
-        return (service := self.services.get(name)) is not None and service.automatic
+    def of(self, name: ServiceName) -> DeclaredService:
+        """Return the declaration of a service, or the defaults if it has none."""
+        return self.services.get(name, _UNDECLARED)
 
     def plan_of(self, name: ServiceName) -> RolloutPlan:
         """Return the declared plan of a service, or else the default plan."""
-        return ((service := self.services.get(name)) and service.rollout) or RolloutPlan()
-
-    def origin_of(self, name: ServiceName) -> str:
-        """Return the origin of the webhooks in a service's declared plan."""
-        return service.origin if (service := self.services.get(name)) else ""
+        return self.of(name).rollout or RolloutPlan()
 
     def allows_lanes(self, name: ServiceName) -> bool:
         """Return True if a service, or otherwise its namespace, enables lanes."""
-        service = self.services.get(name)
-        if service is not None and service.lanes is not None:
-            return service.lanes
+        if (lanes := self.of(name).lanes) is not None:
+            return lanes
         namespace = self.namespaces.get(namespace_of(name))
         return namespace is not None and namespace.lanes

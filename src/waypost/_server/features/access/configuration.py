@@ -112,7 +112,7 @@ class ConfigurationOperations:
 
     def _with_stored_urls(self, name: str, service: DeclaredService) -> DeclaredService:
         """Fill in the URLs of the variables that are not set where the command runs."""
-        before = self._node.catalog.declarations.services.get(name) or DeclaredService()
+        before = self._node.catalog.declarations.of(name)
         for field, variable in service.variables.items():
             assert service.rollout is not None
             if getattr(service.rollout, field):

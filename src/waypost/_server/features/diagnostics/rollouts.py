@@ -71,7 +71,7 @@ class RolloutSurvey:
     async def versions(self, service: ServiceName) -> list[VersionShare]:
         """Return the running versions of a service, each with its share and the reason."""
         fleet = await in_slices(self._controller.fleet_of(service))
-        return versions_of(self._node.catalog.routing(service) or RoutingRule(), fleet)
+        return versions_of(self._node.catalog.rule_of(service), fleet)
 
     def problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
         if self._node.is_cut_off:

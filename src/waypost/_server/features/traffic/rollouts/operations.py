@@ -90,7 +90,7 @@ class RolloutOperations:
     ) -> None:
         """Store the result of ``change`` unless it is the same rule. Retry after a conflict."""
         for attempts_left in reversed(range(_ATTEMPTS)):
-            before = self._routing.get(service) or RoutingRule()
+            before = self._node.catalog.rule_of(service)
             fleet = await in_slices(self._controller.fleet_of(service))
             try:
                 if (rule := change(before, fleet.healthy)) is not before:
@@ -98,7 +98,7 @@ class RolloutOperations:
                 return
             except Rejected:
                 await self._node.barrier()
-                if not attempts_left or (self._routing.get(service) or RoutingRule()) == before:
+                if not attempts_left or self._node.catalog.rule_of(service) == before:
                     raise
 
     async def _start(self, request: RolloutRequest, client: str) -> None:
@@ -123,7 +123,7 @@ class RolloutOperations:
 
         # An invalid request must not end the other rollout, whose end has its own history entry.
         validate_rule(started(RoutingRule(), version, plan, origin, now_ms))
-        canary = (self._routing.get(service) or RoutingRule()).canary
+        canary = self._node.catalog.rule_of(service).canary
         fleet = await in_slices(self._controller.fleet_of(service))
         # Overtaking accepts the canary, which a typo or an attempt to go back must not do.
         if (
@@ -151,16 +151,15 @@ class RolloutOperations:
         self, service: ServiceName, request: RolloutRequest, client: str
     ) -> str:
         """Validate the URLs of a plan, and return the origin for their requests."""
-        plan, rule = request.plan, self._routing.get(service)
-        before = rule.rollout if rule else None
-        if before and before.is_active and (before.version, before.plan) == (request.version, plan):
+        plan, before = request.plan, self._node.catalog.rule_of(service).active_rollout
+        if before and (before.version, before.plan) == (request.version, plan):
             return before.origin  # A repeated request must succeed even if a lookup fails now.
         origin = self._webhooks.origin_of(origin_of(client, PRINCIPAL.get()))
         catalog = self._node.catalog
         declared = catalog.declarations.plan_of(service)
         own_urls = {plan.check_url, plan.notify_url} - {"", declared.check_url, declared.notify_url}
         if not own_urls:
-            origin = catalog.declarations.origin_of(service) or origin
+            origin = catalog.declarations.of(service).origin or origin
         for field, url in (("check_url", plan.check_url), ("notify_url", plan.notify_url)):
             if url:
                 await self._webhooks.validate(url, origin, field)
@@ -174,7 +173,7 @@ class RolloutOperations:
                     f"Version {latest.version} is being rolled out. Abort or promote it first."
                 )
             declarations, service = self._node.catalog.declarations, request.service
-            plan, origin = declarations.plan_of(service), declarations.origin_of(service)
+            plan, origin = declarations.plan_of(service), declarations.of(service).origin
             rule = started(rule, request.version, plan, origin, now_ms)
         if (rollout := rule.rollout) is None:
             raise _unknown(request.service)

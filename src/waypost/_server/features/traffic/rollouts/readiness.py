@@ -13,7 +13,6 @@ from waypost._protocol.readiness import (
     ReadyStatus,
     is_readiness_url,
 )
-from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.node import Node
@@ -42,7 +41,7 @@ async def readiness_of(node: Node, request: ReadyRequest) -> ReadyStatus:
 
 
 async def _state_of(catalog: Catalog, service: ServiceName, request: ReadyRequest) -> ReadyState:
-    rule = catalog.routing(service) or RoutingRule()
+    rule = catalog.rule_of(service)
     # Every hook polls with its id, which must not need a scan of a large service.
     named = catalog.find(service, request.instance)
     versions, is_healthy, is_circular = set[str](), False, False
