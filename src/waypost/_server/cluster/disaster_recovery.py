@@ -26,7 +26,7 @@ from waypost._consensus.storage.disk import RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._server.catalog.failed_entry import describe_loss
-from waypost._server.cluster.inspection import Inspection, inspect_directory, is_alone
+from waypost._server.cluster.inspection import Inspection, end_of_log, inspect_directory, is_alone
 from waypost.errors import CorruptData, Invalid
 
 REPLACES_ETCD = "raft"
@@ -138,7 +138,7 @@ def force(recovery: Recovery) -> None:
                 snap_epoch=None if newest is None else newest.epoch,
                 has_peers=True,
             )
-            last = boot.entries[-1].index if boot.entries else boot.snap.index
+            _, last = end_of_log(boot)
             cut = recovery.last + 1 if last > recovery.last else None
             wal.write([Write(1, hard=hard, truncate=cut, epoch=epoch)])
             wal.close()
@@ -171,10 +171,7 @@ def _require_same_cluster(found: Sequence[tuple[Path, Inspection]]) -> None:
 def _log_position(found: Inspection) -> tuple[int, Ballot, Index]:
     boot = found.boot
     number = 0 if boot.epoch is None else boot.epoch.number
-    last = boot.entries[-1] if boot.entries else None
-    if last is None:
-        return number, boot.snap.ballot, boot.snap.index
-    return number, last.ballot, last.index
+    return number, *end_of_log(boot)
 
 
 def _newest_number(found: Inspection) -> int:

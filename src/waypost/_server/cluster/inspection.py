@@ -152,7 +152,7 @@ def inspect_directory(path: Path) -> Inspection:
         contents = contents_of(catalog_at(disk, file, boot, failed_entry - 1))
     except WaypostError as error:
         notes.append(error.message)
-    last = boot.entries[-1] if boot.entries else None
+    last_ballot, last = end_of_log(boot)
     directory = DirectoryContents(
         path=str(path),
         cluster=f"{cluster:016x}",
@@ -164,8 +164,8 @@ def inspect_directory(path: Path) -> Inspection:
         segments=len(logs),
         log_bytes=log_bytes,
         first=boot.snap.index + 1,
-        last=boot.snap.index if last is None else last.index,
-        last_ballot=ballot_text(boot.snap.ballot if last is None else last.ballot),
+        last=last,
+        last_ballot=ballot_text(last_ballot),
         commit=boot.hard.commit,
         unreadable=list(boot.faulty),
         is_suspect=boot.suspect,
@@ -175,6 +175,12 @@ def inspect_directory(path: Path) -> Inspection:
         failed_entry=failed_entry,
     )
     return Inspection(directory, boot, cluster, node)
+
+
+def end_of_log(boot: Boot) -> tuple[Ballot, Index]:
+    """Return the ballot and the index of the last entry, which may be in the snapshot."""
+    last = boot.entries[-1] if boot.entries else boot.snap
+    return last.ballot, last.index
 
 
 def is_alone(epoch: Epoch | None) -> bool:
@@ -205,7 +211,7 @@ def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalo
 
 
 def _states(disk: ReadOnlyDisk, boot: Boot, file: str) -> tuple[Contents, Contents | None]:
-    last = boot.entries[-1].index if boot.entries else boot.snap.index
+    _, last = end_of_log(boot)
     known = last if is_alone(boot.epoch) else boot.hard.commit
     contents = contents_of(catalog_at(disk, file, boot, known))
     if known >= last:
@@ -216,19 +222,19 @@ def _states(disk: ReadOnlyDisk, boot: Boot, file: str) -> tuple[Contents, Conten
 def _boot(
     disk: ReadOnlyDisk, cluster: int, node: int, newest: SnapshotInfo | None
 ) -> tuple[Boot, list[str]]:
+    snap, epoch = (NO_SNAPSHOT, None) if newest is None else (newest.snap, newest.epoch)
     try:
         found = recover_directory(
             disk,
             cluster=cluster,
             node=node,
-            snap=NO_SNAPSHOT if newest is None else newest.snap,
-            snap_epoch=None if newest is None else newest.epoch,
+            snap=snap,
+            snap_epoch=epoch,
             has_peers=True,
             accept_data_loss=False,
         )
     except CorruptData as error:
-        snap = NO_SNAPSHOT if newest is None else newest.snap
-        return Boot(snap=snap, left=None if newest is None else newest.epoch), [error.message]
+        return Boot(snap=snap, left=epoch), [error.message]
     return found.boot, list(found.notes)
 
 
