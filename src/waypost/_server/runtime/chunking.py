@@ -80,6 +80,11 @@ async def cooperatively(items: Iterable[_T]) -> AsyncIterator[_T]:
             await Wakeup(slices).wake()
 
 
+async def list_cooperatively(items: Iterable[_T]) -> list[_T]:
+    """Collect the items of a lazy iterable in time slices."""
+    return [item async for item in cooperatively(items)]
+
+
 async def sorted_cooperatively(
     items: Iterable[_T], key: Callable[[_T], Any] | None = None
 ) -> Iterable[_T]:

@@ -19,7 +19,12 @@ from waypost._server.api.consul.state import ConsulState
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.reads.own_service import OWN_SERVICE
-from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
+from waypost._server.runtime.chunking import (
+    cooperatively,
+    in_slices,
+    json_array,
+    list_cooperatively,
+)
 from waypost.model import InstanceId, Record
 
 _RENDERED_MAX: Final = 2_000
@@ -104,7 +109,7 @@ class Lookup(msgspec.Struct, frozen=True):
             return ((each, self.render(view, each, None)) for each in await view.records(name))
 
         async def build() -> tuple[list[tuple[Record, Datum]], int]:
-            entries = [each async for each in cooperatively(await rendered())]
+            entries = await list_cooperatively(await rendered())
             return entries, len(entries) * _RENDERED_BYTES + 4 * sum(map(len, rows))
 
         if len(rows) > _RENDERED_MAX or not self.call.query.is_narrowed:

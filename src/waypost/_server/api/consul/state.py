@@ -22,7 +22,7 @@ from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.runtime.chunking import cooperatively, list_cooperatively, sorted_cooperatively
 from waypost._server.runtime.key_locks import KeyLocks
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_lane, is_pickable
 
@@ -112,7 +112,7 @@ class ConsulState:
         else:
             found = [*await self.named_on(name), *nameless]
         ordered = await sorted_cooperatively(found, partial(precedence, catalog))
-        return [record async for record in cooperatively(ordered)]
+        return await list_cooperatively(ordered)
 
     async def listed_on(self, name: NodeName) -> list[Record]:
         """Return the instances on a node that consumers may call, which excludes the lanes."""

@@ -65,6 +65,7 @@ from waypost._server.runtime.chunking import (
     in_slices,
     joined,
     json_array,
+    list_cooperatively,
     sorted_cooperatively,
 )
 from waypost.model import (
@@ -176,7 +177,7 @@ async def application(app: str, instances: list[bytes], form: Form) -> list[byte
     """Wrap encoded instances in an ``application`` element, and return it as chunks."""
     if form == "xml":
         parts = [b"<application>", element("name", app).encode(), *instances, b"</application>"]
-        return [chunk async for chunk in cooperatively(joined(parts))]
+        return await list_cooperatively(joined(parts))
     return await json_array(instances, b'{"name":%b,"instance":[' % _encode_json(app), b"]}")
 
 

@@ -10,7 +10,12 @@ from waypost._protocol.health_checks import agent_session, is_live_agent
 from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
-from waypost._server.runtime.chunking import Steps, cooperatively, sorted_cooperatively
+from waypost._server.runtime.chunking import (
+    Steps,
+    cooperatively,
+    list_cooperatively,
+    sorted_cooperatively,
+)
 from waypost._server.runtime.problems import listed
 
 SILENT_MS: Final = 15 * 60_000
@@ -44,7 +49,7 @@ async def agents_of(node: Node) -> list[AgentHealth]:
         if (session := agent_session(states))
     ]
     ranked = await sorted_cooperatively(agents, lambda agent: (agent.is_alive, agent.name))
-    return [agent async for agent in cooperatively(ranked)]
+    return await list_cooperatively(ranked)
 
 
 class AgentSurvey:

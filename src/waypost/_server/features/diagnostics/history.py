@@ -23,7 +23,7 @@ from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.routing import RuleHistory
-from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively, list_cooperatively
 from waypost.errors import Invalid, TooOld
 from waypost.model import ChangeKind, InstanceId, Record, ServiceName, is_drained
 
@@ -121,7 +121,7 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         TooOld: The history does not reach back that far.
     """
     if time_ms >= NOW_MS:
-        now = [each async for each in cooperatively(catalog.records(service))]
+        now = await list_cooperatively(catalog.records(service))
         return PastService(now, [], await _rule_at(catalog, service, time_ms))
     if time_ms < (first_ms := begins_ms(catalog.history)):
         begins = datetime.fromtimestamp(first_ms / 1000, UTC)

@@ -51,7 +51,7 @@ from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.runtime.chunking import cooperatively, list_cooperatively, sorted_cooperatively
 from waypost.model import Query, Revision, is_lane, lane_name, namespace_of
 
 _SILENT_MS: Final = 1_000
@@ -253,7 +253,7 @@ class Diagnostics:
             names.sort(key=active.__contains__, reverse=True)
         found = [await self._health(each) async for each in cooperatively(names)]
         ranked = await sorted_cooperatively(await self._with_traffic(found), ORDERS[order])
-        return [each async for each in cooperatively(ranked)]
+        return await list_cooperatively(ranked)
 
     def _expected_names(self) -> list[str]:
         """Return the visible services that are declared or missing."""

@@ -10,7 +10,7 @@ from waypost._protocol.diagnostics import PastSplit
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.diagnostics import history
-from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively, list_cooperatively
 from waypost.model import ServiceName
 
 RELEASES_MAX: Final = 100
@@ -45,7 +45,7 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
     rows = takewhile(
         lambda row: row[0] > since_ms, history.rows_of(catalog.history, service, catalog.revision)
     )
-    changes = [row async for row in cooperatively(rows)]
+    changes = await list_cooperatively(rows)
     found = deque[Deployment](maxlen=RELEASES_MAX)
     async for time_ms, kind, row in cooperatively(reversed(changes)):
         instance = unpack(row).instance
