@@ -228,8 +228,7 @@ def _charge_setting(
 
 def _recount(catalog: Catalog, resource: Resource, owner: str) -> None:
     """Measure an instance or a node, and charge it to ``owner`` or else to its current owner."""
-    before = catalog.owners.owned.get(resource)
-    owner = owner or ("" if before is None else before.owner)
+    owner = owner or catalog.owners.owner_of(resource)
     if not owner:
         return
     if resource[0] == NODE:

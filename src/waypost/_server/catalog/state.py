@@ -264,8 +264,7 @@ class Catalog:
 
     def owner_may_register(self, record: Record, name: ServiceName) -> bool:
         """Return True unless an instance belongs to an identity that may not register ``name``."""
-        share = self.owners.owned.get(key_of(record))
-        owner = None if share is None else self.identities.by_name.get(share.owner)
+        owner = self.identities.by_name.get(self.owners.owner_of(key_of(record)))
         if owner is None or self.mode == "open":
             return True
         return owner.grants.admin or may_register(owner.grants, name)

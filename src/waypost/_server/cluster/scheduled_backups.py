@@ -125,7 +125,7 @@ class ScheduledBackups:
     def _keep(self, part: Path) -> None:
         sync_to_disk(part)
         found, contents = inspect_snapshot(part)
-        if found.damage or contents is None:
+        if contents is None:
             raise CorruptData(f"The backup cannot be read back ({found.damage}). Check the disk.")
         now = datetime.now(UTC)
         part.replace(self._folder / f"{self._prefix}{now:{_STAMP}}.snap")

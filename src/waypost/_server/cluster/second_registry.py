@@ -137,12 +137,7 @@ class ClaimGuard:
             else:
                 self._ignored = node.clock(), _sender(transport)
 
-        node.problems.add(
-            lambda: [
-                NodeProblem("MemberDown", "warning", text, "second registry")
-                for text in self._warnings(node.clock())
-            ]
-        )
+        node.problems.add(lambda: self._problems(node.clock()))
         return handle
 
     def _is_for_this_node(self, body: bytes) -> bool:
@@ -163,7 +158,7 @@ class ClaimGuard:
             write_identity(self._disk, msgspec.structs.replace(stored, claimed_by=sender))
         return claimed_error(self._identity, self._data_dir)
 
-    def _warnings(self, now_ns: int) -> list[str]:
+    def _problems(self, now_ns: int) -> list[NodeProblem]:
         if self._ignored is None or now_ns - self._ignored[0] > REPORT_NS:
             return []
         message = (
@@ -171,7 +166,7 @@ class ClaimGuard:
             "If this machine replaces a lost member, empty its data directory and start it with "
             "--join and a fresh invite. Otherwise, remove that member from the other cluster."
         )
-        return [message]
+        return [NodeProblem("MemberDown", "warning", message, "second registry")]
 
 
 def is_implicit(identity: DirectoryIdentity) -> bool:

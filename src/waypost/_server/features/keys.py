@@ -125,12 +125,11 @@ class KeyOperations:
     async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
         """Run the operations atomically. Read-only transactions are served from local state."""
         self._admit(operations)
-        for operation in operations:
-            if isinstance(operation, PutKey):
-                self._validate_put(operation)
+        puts = [each for each in operations if isinstance(each, PutKey)]
+        for put in puts:
+            self._validate_put(put)
         if all(is_read(each) for each in operations):
             return self._node.catalog.revision, rehearse(self._node.catalog, operations)
-        puts = [each for each in operations if isinstance(each, PutKey)]
         self._require_room(puts)
         done = await self._registry.write([Transact(operations)])
         (outcome,) = done.outcomes

@@ -161,7 +161,7 @@ class IdentityOperations:
         """Commit a command, and remove the resources of the identities that it revokes."""
         node, before = self._node, dict[str, tuple[Identity, int, int]]()
         async for identity in cooperatively(list(node.catalog.identities.by_name.values())):
-            if rule and rule_name_of(identity.name) == rule:
+            if rule_name_of(identity.name) == rule:
                 owners, name = node.catalog.owners, identity.name
                 locks = sum(kind == LOCK_SESSION for kind, _ in owners.resources_of(name))
                 before[name] = identity, owners.total_of(name).instances, locks

@@ -434,12 +434,9 @@ class Diagnostics:
     async def calls(self, service: str) -> SampledCalls:
         if not _may_inspect(service):
             require_request(wire.CLUSTER, "view the calls to", service)
-        reports, shows = (
-            await self._reports.gather("calls", service),
-            self._registry.visible().catalog.shows,
-        )
+        reports, shown_as = await self._reports.gather("calls", service), self._consumer_names()
         calls = [
-            call if shows(call.consumer) else msgspec.structs.replace(call, consumer="?")
+            msgspec.structs.replace(call, consumer=shown_as(call.consumer))
             for report in reports
             for call in report.calls
         ]
