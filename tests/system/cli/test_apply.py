@@ -306,7 +306,7 @@ def test_webhook_has_the_rights_of_the_identity_that_set_its_url(site: Site) -> 
         ("shop", text),
     ):
         site.apply(changed, by=by)
-        origins.append(site.server.node.catalog.declarations.origin_of("orders"))
+        origins.append(site.server.node.catalog.declarations.of("orders").origin)
 
     assert origins == ["", "", ANYWHERE, ANYWHERE, ""]
 
