@@ -218,6 +218,8 @@ class Traffic:
         """Store a report and notify the callbacks. Return the cost of the report, in rows."""
         period, size = (ended_s - max(report.period_ms, 1) / 1000, ended_s), _ROWS_PER_FRAME
         for name, rows in report.services.items():
+            if not rows:
+                continue
             by_version = _by_version(rows)
             for row in rows:
                 size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
