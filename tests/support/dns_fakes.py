@@ -48,6 +48,9 @@ class FakeCatalog:
             del self.services[service]
             del self.revisions[service]
 
+    def find(self, name: str, instance_id: str) -> Record | None:
+        return (self.service(name) or {}).get(instance_id)
+
     def service(self, name: str) -> Mapping[str, Record] | None:
         return self.services.get(name)
 

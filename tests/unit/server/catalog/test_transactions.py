@@ -244,3 +244,13 @@ def test_frozen_transaction_and_outcome_are_decoded() -> None:
     assert decode_transacted(bytes.fromhex("929091920192a76d697373696e67a0")) == Transacted(
         [], [(1, Miss("missing"))]
     )
+
+
+def test_refused_lane_fails_the_whole_transaction() -> None:
+    feed = Feed()
+    writes = [
+        OnService("set", "m-1", (name,), instance(name, service, node="m-1"), is_server=True)
+        for name, service in (("a", "orders"), ("b", "carts~fix"))
+    ]
+    assert [number for number, _ in transact(feed, *writes).missed] == [1]
+    assert feed.catalog.service_names() == []
