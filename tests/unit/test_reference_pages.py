@@ -68,7 +68,7 @@ def test_configuration_file_example_is_valid(tmp_path: Path) -> None:
         options = context.params
 
     assert options["public_names"] == ["registry.example.com", "waypost.prod"]
-    assert (options["limits"].instances, options["traffic"]) == (50_000, False)
+    assert (options["limits"].instances, options["verbose"]) == (50_000, True)
 
 
 def test_every_defined_metric_is_reported() -> None:
