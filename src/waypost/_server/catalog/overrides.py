@@ -40,8 +40,8 @@ address would be more likely to inherit the override.
 DRAIN_RETAINED_MS: Final = 24 * 3_600_000
 """How long an operator's drain outlives its instance, which allows a day's work on a machine.
 
-An instance that was disabled through the Nacos API gets only ``RETAINED_MS``. Shutdown hooks send
-that request and never undo it, and the next container may get the same address.
+Maintenance through the Consul, Eureka and Nacos APIs gets only ``RETAINED_MS``. Shutdown hooks send
+those requests and never undo them, and the next container may get the same address.
 """
 VALUES_BYTES_MAX: Final = 16 << 10
 """The maximum encoded size of an override. Nacos itself accepts 1 KiB of metadata."""

@@ -106,9 +106,7 @@ class OverrideOperations:
         self, key: InstanceKey, reason: str, *, is_down: bool = False
     ) -> None:
         """Drain an instance as an operator, without a wait. A long reason is truncated."""
-        values = OperatorValues(
-            enabled=False, why=reason[:REASON_CHARS_MAX], is_down=is_down, is_lasting=True
-        )
+        values = OperatorValues(enabled=False, why=reason[:REASON_CHARS_MAX], is_down=is_down)
         await self.change(*key, values)
 
     async def end_maintenance(self, key: InstanceKey) -> None:
