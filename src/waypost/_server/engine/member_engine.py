@@ -346,8 +346,7 @@ class MemberEngine:
 
     def external_log_changed(self) -> None:
         """Process the core's pending work after it has received input from the external log."""
-        if not self._is_stopping:
-            self._feed(self._member.external_log_changed)
+        self._notify(self._member.external_log_changed)
 
     def external_nodes_changed(self) -> None:
         """Handle a node that has joined or left the external log."""
@@ -371,8 +370,7 @@ class MemberEngine:
 
     def peer_connected(self, nid: int) -> None:
         """Handle a new connection to node ``nid``."""
-        if not self._is_stopping:
-            self._feed(self._member.peer_connected, nid)
+        self._notify(self._member.peer_connected, nid)
 
     def peer_ended(self, nid: int) -> None:
         """Handle a report that the process of node ``nid`` has probably exited."""
@@ -382,8 +380,7 @@ class MemberEngine:
 
     def snapshot_sent(self, nid: int, index: int, ok: bool) -> None:
         """Handle the success or failure of a snapshot transfer to node ``nid``."""
-        if not self._is_stopping:
-            self._feed(self._member.snapshot_sent, nid, index, ok=ok)
+        self._notify(self._member.snapshot_sent, nid, index, ok=ok)
 
     def snapshot_damaged(self, why: str) -> None:
         """Replace the latest snapshot, which a peer needs but which can no longer be read."""
@@ -393,14 +390,19 @@ class MemberEngine:
 
     def snapshot_staged(self, src: int, snap: SnapshotMeta, epoch: Epoch) -> None:
         """Handle a snapshot from node ``src`` that has been received and stored durably."""
-        if not self._is_stopping:
-            self._feed(self._member.snapshot_staged, src, snap, epoch)
+        self._notify(self._member.snapshot_staged, src, snap, epoch)
 
     def _tick(self) -> None:
-        if not self._is_stopping:
-            self._feed(self._member.tick)
+        self._notify(self._member.tick)
 
     # Driver input
+
+    def _notify(
+        self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
+    ) -> None:
+        """Pass an event to the member, unless the engine is stopping."""
+        if not self._is_stopping:
+            self._feed(method, *args, **options)
 
     def _feed(
         self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
