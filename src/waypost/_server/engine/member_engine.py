@@ -133,13 +133,13 @@ class MemberEngine:
     @property
     def status(self) -> EngineStatus:
         status, external = self._driver.status, self._external
+        if external is not None:  # Changes of an external log are costly to detect.
+            return self._status_of(status, external)
         epoch = status.epoch
-        # Many requests read the status. Changes of an external log are costly to detect.
+        # Cache the status, because many requests read it.
         inputs = epoch, status.leader, status.role, status.released, self._writable, self._failure
-        if external is not None or self._status is None or self._status[0] != inputs:
-            made = self._status_of(status, external)
-            self._status = (inputs, made) if external is None else None
-            return made
+        if self._status is None or self._status[0] != inputs:
+            self._status = inputs, self._status_of(status, None)
         return self._status[1]
 
     def _status_of(self, status: MemberStatus, external: ExternalLog | None) -> EngineStatus:
