@@ -141,7 +141,8 @@ def etcd_epoch(node: Node) -> EtcdEpoch:
 def abandon_lease(node: Node) -> None:
     """Let a node's etcd lease expire as after a crash, even if the node then stops."""
     leases = etcd_epoch(node).node_leases
-    leases.vanish()
+    for task in leases.tasks:
+        task.cancel()
     leases._lease = 0
 
 

@@ -349,8 +349,7 @@ class SnapshotReceiver:
 
     async def close(self) -> None:
         """Stop receiving and delete any incomplete file."""
-        self.task.cancel()
-        await asyncio.gather(self.task, return_exceptions=True)
+        await cancel_all([self.task])
         await self._drop()
 
     async def _work(self) -> None:

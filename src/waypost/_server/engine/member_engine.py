@@ -25,6 +25,7 @@ from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied
+from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import CorruptData, StorageFailed, Unavailable, WaypostError
 
 P = ParamSpec("P")
@@ -328,8 +329,7 @@ class MemberEngine:
         self._alarm.stop()
         await self._snapshots.close()
         if self._loading is not None:
-            self._loading.cancel()
-            await asyncio.gather(self._loading, return_exceptions=True)
+            await cancel_all([self._loading])
         for future in self._changes.values():
             if not future.done():
                 future.set_exception(Unavailable("This node is shutting down. Try another node."))

@@ -27,6 +27,7 @@ from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.state import Catalog
 from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.registry.engine import Sink
+from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import CorruptData
 
 log = logging.getLogger("waypost.consensus")
@@ -260,8 +261,7 @@ class OwnSnapshots:
         if self._retry is not None:
             self._retry.cancel()
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_all([self._task])
 
 
 async def _store(

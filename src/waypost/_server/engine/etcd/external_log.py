@@ -58,6 +58,7 @@ from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient, load_grpc
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.node import Node
+from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.peer_frames import PeerHello
 from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailable, WaypostError
 
@@ -205,8 +206,7 @@ class EtcdEpoch:
         """Finish the writes in flight and revoke this node's lease."""
         self.is_over = self.is_over or not self.log.is_started
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_all([self._task])
         await self.log.stop()
         self.is_over = True
         await self.node_leases.stop()

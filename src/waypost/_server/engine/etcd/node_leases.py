@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from waypost._server.engine.etcd.layout import Keys, LiveNode, decoded
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
+from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import CorruptData, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
@@ -105,15 +106,9 @@ class NodeLeases:
                 await asyncio.sleep(_RETRY_S)
         self.tasks = [asyncio.create_task(part) for part in (self._keep_renewing(), self._follow())]
 
-    def vanish(self) -> None:
-        """Stop renewing the lease without revoking it, so that it expires after its TTL."""
-        for task in self.tasks:
-            task.cancel()
-
     async def stop(self) -> None:
         """Revoke the lease, so that the other nodes see this node leave immediately."""
-        self.vanish()
-        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await cancel_all(self.tasks)
         if self._lease:
             try:
                 await self._announce(replace(self._own, is_stopping=True), self._lease)
