@@ -201,10 +201,7 @@ class Peers:
     def _update_links(self) -> None:
         # Prefer the address that a peer sent in its handshake, because it is more recent than the
         # address in the cluster configuration.
-        addresses_now = {nid: inbound.hello.address for nid, inbound in self._inbound.items()}
-        addresses = self._wanted | {
-            nid: address for nid, address in addresses_now.items() if address
-        }
+        addresses = self._wanted | {each.nid: each.address for each in self.present if each.address}
         addresses.pop(self.me.nid, None)
         # Skip stale entries for nodes that previously used this node's address.
         addresses = {nid: at for nid, at in addresses.items() if at != self.me.address}
@@ -447,12 +444,12 @@ class Peers:
             self._listener.peer_came(link.nid)
 
     def link_down(self, link: "PeerLink") -> None:
-        if not self._is_closing and self._links.get(link.nid) is link:
+        if self._links.get(link.nid) is link:
             self._listener.peer_out_of_reach(link.nid)
 
     def link_refused(self, link: "PeerLink") -> None:
         """Notify the listener that the peer's address refuses connections."""
-        if not self._is_closing and self._links.get(link.nid) is link:
+        if self._links.get(link.nid) is link:
             self._listener.peer_gone(link.nid)
 
     def random(self) -> float:
@@ -607,7 +604,7 @@ class PeerLink(asyncio.Protocol):
 
     def ping(self) -> None:
         """Send a ping if nothing has been sent on this connection since the previous call."""
-        if self.is_up and not self._has_sent:
+        if not self._has_sent:
             self.send(peer_frames.PEER_PING, b"")
         self._has_sent = False
 
@@ -623,8 +620,7 @@ class PeerLink(asyncio.Protocol):
             self._transport.close()
 
     def _drop(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
+        self.abort()
         self._outbox = []
         self._outbox_bytes = 0
 
@@ -637,9 +633,11 @@ class PeerLink(asyncio.Protocol):
         """Handle the handshake response, which is the only frame received on this connection."""
         try:
             for kind, _, body in self._reader.feed(data):
-                if kind == PEER_WELCOME and not self._welcomed.done():
+                if self._welcomed.done():
+                    continue
+                if kind == PEER_WELCOME:
                     self._welcomed.set_result(peer_frames.decode_peer_hello(body))
-                elif kind == wire.FAULT and not self._welcomed.done():
+                elif kind == wire.FAULT:
                     fault = wire.decode_fault(body)
                     error = Invalid(fault.message, field=fault.field)
                     self._peers.refused(error)
