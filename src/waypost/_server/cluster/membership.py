@@ -144,6 +144,10 @@ class Membership:
         body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
         return admin_wire.decode_cluster_state(body)
 
+    def _require_leadership(self) -> None:
+        if not self._leads():
+            raise Unavailable("The leader has just changed. Try again.")
+
     def _require_disk(self) -> None:
         if not self._me.has_disk:
             raise Rejected(
@@ -153,8 +157,7 @@ class Membership:
 
     async def _handle_cluster_request(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         request = admin_wire.decode_cluster_request(body)
-        if not self._leads():
-            raise Unavailable("The leader has just changed. Try again.")
+        self._require_leadership()
         return wire.encode(await self._perform(request))
 
     async def _perform(self, request: ClusterRequest) -> ClusterState:
@@ -521,9 +524,7 @@ class Membership:
             await asyncio.sleep(JOIN_AGAIN_S)
 
     async def _handle_join(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        status = self._engine.member_status
-        if status.leader != self._me.nid:
-            raise Unavailable("The leader has just changed. Try again.")
+        self._require_leadership()
         hello = self._peers.hello_of(src)
         if hello is None or not (hello.address and hello.has_disk):
             raise Unavailable("The joining node is not connected, or has no address or no disk.")

@@ -113,6 +113,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     etcd, the leader sends the endpoints to the node.
     """
 
+    @property
+    def names_cluster(self) -> bool:
+        """True if the node was started with ``--cluster`` or ``--join``."""
+        return bool(self.initial_cluster or self.seeds)
+
 
 async def open_node(
     config: NodeConfig,
@@ -273,7 +278,7 @@ def _validate(config: NodeConfig) -> None:
             f"({', '.join(config.initial_cluster)}). Add it to --cluster.",
             field="cluster",
         )
-    if (config.initial_cluster or config.seeds) and not config.data_dir:
+    if config.names_cluster and not config.data_dir:
         raise Invalid(
             "A cluster member requires a data directory. Pass --data-dir.",
             field="data directory",
@@ -382,7 +387,7 @@ def _open(
         lambda: missing_members(config.initial_cluster.keys(), engine.member_status.epoch, me)
     )
     cluster.search((*config.initial_cluster.values(), *config.seeds))
-    if (config.initial_cluster or config.seeds) and not config.follows_only:
+    if config.names_cluster and not config.follows_only:
         cluster.join()
     return node
 
@@ -470,7 +475,7 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
     identity = read_identity(disk, config.data_dir)
     if identity is None:
         nid = generate_nid()
-        if config.initial_cluster or config.seeds:
+        if config.names_cluster:
             identity = DirectoryIdentity(cluster="", node=config.name, nid=nid, has_peers=True)
         else:
             cluster = secrets.token_hex(8)
@@ -500,7 +505,7 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
 async def _find_cluster(
     config: NodeConfig, disk: Disk, identity: DirectoryIdentity, port: NativePort | None
 ) -> DirectoryIdentity:
-    if port is None or not (config.initial_cluster or config.seeds):
+    if port is None or not config.names_cluster:
         raise Invalid(
             f"{config.data_dir} was created for a cluster but has not joined one yet. Start the "
             "node with --cluster or --join.",
