@@ -6,6 +6,7 @@ be committed. A node with peers may have later entries, and only its cluster can
 those are committed.
 """
 
+import fnmatch
 from pathlib import Path
 
 import msgspec
@@ -125,8 +126,8 @@ def inspect_snapshot(path: Path) -> tuple[SnapshotFile, Contents | None]:
 def inspect_directory(path: Path) -> Inspection:
     disk = ReadOnlyDisk(path)
     files = disk.names()
-    logs = [name for name in files if name.startswith("wal-") and name.endswith(".log")]
-    snaps = [name for name in files if name.startswith("snap-") and name.endswith(".snap")]
+    logs = fnmatch.filter(files, "wal-*.log")
+    snaps = fnmatch.filter(files, "snap-*.snap")
     if not logs and not snaps:
         raise Invalid(
             f"{path} contains neither a log nor a snapshot. Pass the --data-dir of a node.",
