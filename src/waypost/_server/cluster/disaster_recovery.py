@@ -68,9 +68,9 @@ class Recovery(msgspec.Struct, frozen=True):
 
 def plan(paths: Sequence[Path]) -> Recovery:
     """Inspect the data directories without modifying them, and return a recovery plan."""
-    found = [(path, inspect_directory(path)) for path in paths]
+    found = [inspect_directory(path) for path in paths]
     _require_same_cluster(found)
-    best = max((each for _, each in found), key=_log_position)
+    best = max(found, key=_log_position)
     if best.directory.unreadable or best.directory.is_suspect or best.directory.contents is None:
         raise CorruptData(
             f"{best.directory.path} has the newest log, but part of it cannot be read "
@@ -85,11 +85,11 @@ def plan(paths: Sequence[Path]) -> Recovery:
         )
     last = _last_retained(best)
     tail = _entry_at(best, last)
-    survivors = [_survivor(path, each, best, last) for path, each in found]
+    survivors = [_survivor(each, best, last) for each in found]
     taken = {each.findings.node for each in survivors if each.is_taken}
     epoch = Epoch(
         secrets.randbits(63) | 1,
-        max(_newest_number(each) for _, each in found) + 1,
+        max(_newest_number(each) for each in found) + 1,
         REPLACES_ETCD if now.engine == "etcd" else now.engine,
         {nid: peer for nid, peer in now.members.items() if nid in taken},
         last + 1,
@@ -98,8 +98,8 @@ def plan(paths: Sequence[Path]) -> Recovery:
         {},
         {},
     )
-    alive = sum(nid in now.members for nid in (each.node for _, each in found))
-    commits = [each.boot.hard.commit for _, each in found]
+    alive = sum(each.node in now.members for each in found)
+    commits = [each.boot.hard.commit for each in found]
     surely = last if is_alone(now) else min(max(commits), last)
     failure: list[str] = []
     if best.directory.failed_entry == last + 1:
@@ -146,24 +146,25 @@ def force(recovery: Recovery) -> None:
             disk.shut()
 
 
-def _require_same_cluster(found: Sequence[tuple[Path, Inspection]]) -> None:
-    clusters = {each.directory.cluster for _, each in found}
+def _require_same_cluster(found: Sequence[Inspection]) -> None:
+    clusters = {each.directory.cluster for each in found}
     if len(clusters) > 1:
         raise Invalid(
             f"The data directories belong to {len(clusters)} different clusters "
             f"({', '.join(clusters)}). Pass only the directories of one cluster.",
             field="data directory",
         )
-    if len({each.node for _, each in found}) < len(found):
+    if len({each.node for each in found}) < len(found):
         raise Invalid(
             "Two data directories belong to the same node, so one of them is a copy. Omit the "
             "copy.",
             field="data directory",
         )
-    for path, each in found:
+    for each in found:
         if each.directory.in_use_by:
             raise Invalid(
-                f"{path} is in use by process {each.directory.in_use_by}. Stop every node first.",
+                f"{each.directory.path} is in use by process {each.directory.in_use_by}. Stop "
+                "every node first.",
                 field="data directory",
             )
 
@@ -208,7 +209,7 @@ def _identity_at(found: Inspection, index: Index) -> tuple[Ballot, int] | None:
     return None if entry is None or not entry.frame else (entry.ballot, entry.chain)
 
 
-def _survivor(path: Path, found: Inspection, best: Inspection, last: Index) -> Survivor:
+def _survivor(found: Inspection, best: Inspection, last: Index) -> Survivor:
     epoch = best.boot.epoch
     assert epoch is not None
     peer = epoch.members.get(found.node)
@@ -223,7 +224,7 @@ def _survivor(path: Path, found: Inspection, best: Inspection, last: Index) -> S
         why = f"This node does not have the log up to entry {last}."
     if why:
         why += " Empty the directory and start the node with --join."
-    return Survivor(path, found, name, not why, why, dropped)
+    return Survivor(Path(found.directory.path), found, name, not why, why, dropped)
 
 
 def _shared(found: Inspection, best: Inspection, last: Index) -> Index:
