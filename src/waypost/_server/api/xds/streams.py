@@ -26,6 +26,7 @@ from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.reads.watches import ALL, ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.problems import listed
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import ServiceName, split_lane
@@ -51,11 +52,6 @@ _REFUSALS_MAX: Final = 256
 """The maximum number of distinct rejections (NACKs) to log.
 
 The limit prevents a client from flooding the log.
-"""
-_NAMES_SHOWN: Final = 5
-"""The maximum number of resource names to list in the warning about a rejected update.
-
-The limit keeps the log line short.
 """
 
 
@@ -163,12 +159,9 @@ class XdsStreams:
         self.refused += 1
         if not self._is_news(refusal.kind, refusal.why):
             return
-        names = refusal.names
-        more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
         log.warning(
-            "Client %r rejected the %s update for %s%s and keeps its previous configuration: %s",
-            client, short(refusal.kind), ", ".join(names[:_NAMES_SHOWN]) or "nothing", more,
-            refusal.why,
+            "Client %r rejected the %s update for %s and keeps its previous configuration: %s",
+            client, short(refusal.kind), listed(refusal.names) or "nothing", refusal.why,
         )  # fmt: skip
 
     def warn_ignored(self, kind: Kind, client: str) -> None:
