@@ -165,7 +165,7 @@ def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
         before = NodeEntry(name, revision=IMPLIED_REVISION)
     if operation.verb == "get":
         return before or Miss("missing")
-    if _is_stale(operation, 0 if before is None else before.revision):
+    if _is_stale(operation, before):
         return Miss("stale")
     if operation.verb == "set":
         return _missed(put_node(catalog, PutNode(given))) or catalog.nodes.entries[name]
@@ -181,7 +181,7 @@ def _on_service(catalog: Catalog, operation: OnService) -> Record | Miss | None:
     given, before = operation.instance, _held_on(catalog, operation.node, operation.ids)
     if operation.verb == "get":
         return before or Miss("missing")
-    if _is_stale(operation, 0 if before is None else before.revision):
+    if _is_stale(operation, before):
         return Miss("stale")
     if operation.verb == "delete":
         if before is not None:
@@ -202,7 +202,7 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
     before = catalog.check_on(node, given.id)
     if operation.verb == "get":
         return before or Miss("missing")
-    if _is_stale(operation, 0 if before is None else before.revision):
+    if _is_stale(operation, before):
         return Miss("stale")
     if operation.verb == "delete":
         if before is not None:
@@ -242,11 +242,12 @@ def _held_on(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> R
     return None if found is None else catalog.services.record(found)
 
 
-def _is_stale(operation: CatalogOperation, revision: int) -> bool:
+def _is_stale(operation: CatalogOperation, before: NodeEntry | Record | CheckState | None) -> bool:
     """Return True if the operation's compare-and-set condition fails.
 
     A revision of 0 means that the object does not exist, in which case a conditional delete fails.
     """
+    revision = 0 if before is None else before.revision
     requested = operation.cas
     return requested >= 0 and (
         requested != revision or (operation.verb == "delete" and not revision)
