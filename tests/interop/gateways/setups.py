@@ -153,6 +153,7 @@ class Setup:
         """Start nginx with the DNS of an agent."""
         addresses = {"127.0.0.1:8080": f"127.0.0.1:{self.port}", ":9000": f":{self.upstream_port}"}
         config = file_of("orders.conf", {**addresses, "127.0.0.1:8600": self._agent_dns()})
+        config = config.replace("/var/log/nginx/waypost.log", "access.log")
         if keeps_marks:
             config = config.replace('proxy_set_header baggage "";', "")
             config = config.replace('{"msec"', '{"baggage":"$http_baggage","msec"')

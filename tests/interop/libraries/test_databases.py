@@ -86,7 +86,7 @@ def write(timeout=None):
 """
 
     def command(self, documented: str) -> str:
-        return documented.replace("redis-server", "redis-server 8000.conf")
+        return documented.replace("redis.conf", "8000.conf")
 
     async def start(self, fleet: Fleet, port: int, primary: int | None) -> None:
         replica = f"replicaof 127.0.0.1 {primary}" if primary else ""
