@@ -240,8 +240,9 @@ class AddressSearch:
             return ""
         if self._port is None:
             return (
-                "this process has no TCP socket that accepts HTTP/1.1. If it is served through "
-                "another process or protocol, pass the port that consumers use with port=."
+                "this process has no TCP socket that accepts HTTP/1.1. Check that no firewall "
+                "blocks connections from this machine. If it is served through another process or "
+                "protocol, pass the port that consumers use with port=."
             )
         return (
             f"this process has no HTTP socket, and receives no requests from port "
