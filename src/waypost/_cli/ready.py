@@ -51,6 +51,9 @@ async def ready(
 ) -> int:
     """Wait until an instance of the service NAME is healthy and its version is accepted.
 
+    The command needs --version or --instance, so that an old instance cannot make a deploy
+    succeed. To wait for any instance, repeat 'waypost resolve NAME' until it succeeds.
+
     \b
     Exit codes: 0 ready, 5 rejected. After the timeout: 1 not registered,
     2 not healthy, 3 no response from the registry, 6 still a canary.
