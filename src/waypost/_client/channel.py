@@ -37,6 +37,7 @@ from waypost._client.tasks import start_task
 from waypost._client.thread import CLOSED
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.credentials import WARN_OF_END_MS
+from waypost._protocol.durations import format_time_left
 from waypost.errors import (
     CutOff,
     Invalid,
@@ -520,9 +521,9 @@ class Channel:
             self._token_warning.cancel()
         if left_ms:
             early_ms = min(left_ms, WARN_OF_END_MS)
-            text = "The token in $WAYPOST expires in %.0f h. Ask an admin for a new one."
+            text = "The token in $WAYPOST expires in %s. Ask an admin for a new one."
             self._token_warning = self._loop.call_later(
-                (left_ms - early_ms) / 1000, log.warning, text, early_ms / 3_600_000
+                (left_ms - early_ms) / 1000, log.warning, text, format_time_left(early_ms)
             )
 
     def _learn(self, nodes: Sequence[str]) -> list[Address]:
