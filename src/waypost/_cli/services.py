@@ -10,7 +10,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes, shown_server
 from waypost._cli.terminal import echo, visible, warn
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import ServiceHealth, state_of
+from waypost._protocol.diagnostics import ServiceHealth, ServiceState, state_of
 from waypost._protocol.wire import Inspect, ServiceSummary, SiteStatus
 from waypost.model import is_lane, split_lane
 
@@ -29,7 +29,9 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     by_name = {name: ServiceSummary(name, 0, 0, 0) for name in minimums}
     by_name |= {each.service: each for each in in_namespace(registry, listed.services)}
     summaries = [by_name[name] for name in sorted(by_name)]
-    states = {each.service: state_of(each.instances, each.pickable) for each in listed.services}
+    states: dict[str, ServiceState] = {
+        each.service: state_of(each.instances, each.pickable) for each in listed.services
+    }
     states |= {each.service: each.state for each in expected}
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
