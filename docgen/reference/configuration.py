@@ -89,7 +89,7 @@ data-dir = "/var/lib/waypost/data"
 host = "0.0.0.0"
 public-name = ["registry.example.com", "waypost.prod"]
 limit = {instances = 50000}
-verbose = true"""
+check-scripts = false"""
 
 
 def page() -> Iterator[str]:

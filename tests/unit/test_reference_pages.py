@@ -68,7 +68,7 @@ def test_configuration_file_example_is_valid(tmp_path: Path) -> None:
         options = context.params
 
     assert options["public_names"] == ["registry.example.com", "waypost.prod"]
-    assert (options["limits"].instances, options["verbose"]) == (50_000, True)
+    assert (options["limits"].instances, options["check_scripts"]) == (50_000, False)
 
 
 def test_every_defined_metric_is_reported() -> None:
