@@ -513,7 +513,10 @@ def restore_route_of_providers(m: GuideMachines) -> None:
     with contextlib.ExitStack() as stack:
         for port, name in enumerate(providers, 80):
             options = ("--id", name, "--host", m.hosts["d"], "--port", str(port), "--ttl", "3")
-            stack.enter_context(m.launch("d", "register", "orders", *options, server=m.service))
+            # A silent instance whose port refuses connections would be evicted as dead.
+            program = ("--", sys.executable, "-m", "http.server", str(port))
+            command = ("run", "orders", *options, "--stop-signal", "TERM", *program)
+            stack.enter_context(m.launch("d", *command, server=m.service))
         poll_until(lambda: len(suspects()) == len(providers), "the providers are registered")
         m.network.unplug("d")
         poll_until(lambda: all(is_reported()), "all nodes report the silence")
@@ -524,13 +527,14 @@ def restore_route_of_providers(m: GuideMachines) -> None:
         poll_until(
             lambda: suspects() == dict.fromkeys(providers, True), "all providers are suspects"
         )
+        # Once some providers are heard again, the registry may evict those that reconnect later.
+        assert '"down"' not in (changes := history()), changes
 
         m.network.plug("d")
         poll_until(lambda: not any(is_reported()), "no node reports a silence")
         poll_until(
             lambda: suspects() == dict.fromkeys(providers, False), "no provider is a suspect"
         )
-        assert '"down"' not in history()
 
         m.network.unplug("d")  # This time, the machine is gone for good.
         poll_until(
