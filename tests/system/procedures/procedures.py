@@ -304,6 +304,18 @@ def drain_machine(m: GuideMachines) -> None:
     m.run("a", deregister)
 
 
+@procedure("scripted", "Retire or rename a service")
+def retire_service(m: GuideMachines) -> None:
+    permanent = ("--host", "127.1.0.6", "--port", "80", "--id", "l1", "--ttl", "0")
+    assert m.call("a", "allow", "legacy").code == 0
+    assert m.call("a", "register", "legacy", *permanent, server=m.admin).code == 0
+    assert not m.call("a", "describe", "legacy").json["callers"]
+    assert m.call("a", "deregister", "legacy", "l1").code == 0
+    assert m.call("a", "revoke", "legacy").code == 0
+    for kind in "services", "identities":
+        assert "legacy" not in str(m.call("a", "list", kind).json)
+
+
 @procedure("scripted", "Give teammates access")
 def admit_and_revoke_teammate(m: GuideMachines) -> None:
     allow, revoke = commands("Give teammates access")
