@@ -16,7 +16,7 @@ from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._protocol.commands import Deregister
 from waypost._protocol.wire import Inspect, ServiceSummary
-from waypost.errors import Rejected, UnknownInstance, UnknownService
+from waypost.errors import Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey
 
 _NO_INCARNATION: Final = 2**53 - 1
@@ -215,4 +215,7 @@ async def _drain(
             f"Watchers on unreachable nodes ({', '.join(drained.unreached)}) could not confirm the "
             "drain. If such a node is still running, the instance may get traffic for a short time."
         )
+    with suppress(WaypostError):  # A failed lookup must not leave a host partly drained.
+        if not (await registry.resolve(name)).records:
+            warn(f"{name} has no usable instance left. Start another one, or undo the drain.")
     return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK

@@ -199,7 +199,10 @@ def test_host_is_drained_and_returned(cli: Cli, server: str, registry: BlockingR
     registry.register("vm-b", id="b", host="127.1.9.1", port=2, ttl=0)
     registry.register("vm-b", id="c", host="127.1.9.2", port=2, ttl=0)
     assert cli.run("drain", "--host", "127.1.9.3", server=server).code == 1
-    assert cli.run("drain", "--host", "127.1.9.1", server=server).code == 0
+    drained = cli.run("drain", "--host", "127.1.9.1", server=server)
+    assert drained.code == 0
+    assert "vm-a has no usable instance left" in drained.err
+    assert "vm-b" not in drained.err
     assert usable() == ["c"]
 
     registry.deregister("vm-a", "a")  # This instance returns only after the undo.
