@@ -90,7 +90,7 @@ class _RunCommand(click.Command):
     type=Word(STOP_SIGNALS, case_sensitive=False),
     metavar="SIGNAL",
     help="The signal that stops the program gracefully, if not TERM. Use QUIT for nginx and "
-    "php-fpm, or WINCH for Apache.",
+    "php-fpm, or WINCH for Apache. Any value selects the wrapper instead of a hook.",
 )
 @click.option(
     "--drain",

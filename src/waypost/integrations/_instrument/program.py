@@ -21,8 +21,9 @@ MAIN_VARIABLE = "_WAYPOST_MAIN"
 WAIT_FOR_PORT_S = 10.0
 """How long a program may take to serve without a warning. Most servers need far less time."""
 NO_HOOK = (
-    "The program is not registered yet, because no hook has found its server. Unless it is still "
-    "starting, add '--stop-signal TERM', with which 'waypost run' registers it without a hook."
+    "The program is not registered yet, because no hook has found its server. If it is still "
+    "starting, wait. If it already accepts connections, check --port, or add '--stop-signal TERM' "
+    "to select the wrapper, which registers a program without a hook."
 )
 _MAIN_ARGV_VARIABLE = "_WAYPOST_MAIN_ARGV"
 """The arguments of the main process. A reloader or a re-executed server has the same ones."""
