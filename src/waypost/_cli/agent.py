@@ -115,8 +115,8 @@ def _networks(text: str) -> tuple[Network, ...]:
     metavar="DIR",
     help="Save the agent's id, registrations and cache here, so that they survive a restart.",
 )
-@click.option("-v", "--verbose", count=True, help="Include debug messages in the log.")
-def agent(server: str, verbose: int, **options: Any) -> int:
+@click.option("-v", "--verbose", is_flag=True, help="Include debug messages in the log.")
+def agent(server: str, verbose: bool, **options: Any) -> int:
     """Run an agent, for software that expects a Consul agent on every machine.
 
     The agent serves the Consul API, DNS and xDS, runs this machine's health checks, and reports
@@ -134,7 +134,7 @@ def agent(server: str, verbose: int, **options: Any) -> int:
     """
     config = AgentConfig(registry=parse_connection_string(server), **options)
     warn_if_exposed(config.registry.jwt_file or config.registry.file, config.default_token_file)
-    log_to_stderr(verbose)
+    log_to_stderr(verbose=verbose)
     raise_files_max()
     # The modules are loaded now, so collect the garbage of requests at Python's usual rate.
     gc.freeze()

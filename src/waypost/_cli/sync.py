@@ -79,7 +79,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
     metavar="FILE",
     help="Create FILE while the sync works and delete it otherwise, for a readiness probe.",
 )
-@click.option("-v", "--verbose", count=True, help="Log every write.")
+@click.option("-v", "--verbose", is_flag=True, help="Log every write.")
 @json_option
 def sync(
     operation: str | None,
@@ -88,7 +88,7 @@ def sync(
     hold: float,
     dry_run: bool,
     ready_file: Path | None,
-    verbose: int,
+    verbose: bool,
     **given: Any,
 ) -> int:
     """Continuously copy instances between two registries.
@@ -120,7 +120,7 @@ def sync(
         for at in ("from", "to")
     )
     work = Sync(source, target, both_ways=both_ways, hold_s=hold, services=services)
-    log_to_stderr(verbose)
+    log_to_stderr(verbose=verbose)
     if operation == "remove":
         steps = asyncio.run(work.remove_copies(dry_run=dry_run))
         _print_steps(steps, "There are no copies to remove.")

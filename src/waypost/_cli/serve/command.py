@@ -192,10 +192,8 @@ def _address_text(text: str) -> str:
     help="Start even if the log is corrupt or etcd was restored from a backup. Unreadable "
     "data is discarded. With --etcd, so is the log from a failed entry that --shut-out names.",
 )
-@click.option("-v", "--verbose", count=True, help="Include debug messages in the log.")
-@click.option(
-    "-q", "--quiet", count=True, help="Log only warnings and errors. Repeat to log only errors."
-)
+@click.option("-v", "--verbose", is_flag=True, help="Include debug messages in the log.")
+@click.option("-q", "--quiet", is_flag=True, help="Log only warnings and errors.")
 def serve(
     name: str,
     data_dir: str | None,
@@ -210,8 +208,8 @@ def serve(
     engine: str,
     advertise: str,
     accept_data_loss: bool,
-    verbose: int,
-    quiet: int,
+    verbose: bool,
+    quiet: bool,
     **others: Any,
 ) -> int:
     """Run a registry node.
@@ -245,7 +243,7 @@ def serve(
     if not (members or is_given("name")):
         name = _default_name(host, data_dir) or name
     _end_on_signals()
-    log_to_stderr(verbose - quiet)
+    log_to_stderr(verbose=verbose, quiet=quiet)
     if not advertise and host in ("0.0.0.0", "::") and native_port:
         advertise = join_host_port(default_advertised_host(), native_port)
     node = NodeConfig(

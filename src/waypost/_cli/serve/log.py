@@ -18,8 +18,6 @@ from waypost._cli.terminal import is_writable, visible
 from waypost._log_limit import LogLimit
 from waypost.errors import redacted
 
-_LEVELS: Final = (logging.ERROR, logging.WARNING, logging.INFO, logging.DEBUG)
-_USUAL: Final = 2
 _STDERR: Final = 2
 _FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
 """The log line format. Timestamps are in UTC."""
@@ -82,14 +80,10 @@ def write_now(line: str) -> bool:
     return not data
 
 
-def log_to_stderr(louder: int) -> None:
-    """Send log output to stderr.
-
-    The default level is INFO. A positive ``louder`` makes the log more verbose, and a negative
-    value makes it less verbose.
-    """
+def log_to_stderr(*, verbose: bool, quiet: bool = False) -> None:
+    """Send log output to stderr. The level is INFO if neither flag is set, or if both are."""
     handler = Unhindered()
     handler.setFormatter(OneLine())
     logging.getLogger().addHandler(handler)
-    level = _LEVELS[max(0, min(len(_LEVELS) - 1, _USUAL + louder))]
+    level = {1: logging.DEBUG, 0: logging.INFO, -1: logging.WARNING}[verbose - quiet]
     logging.getLogger("waypost").setLevel(level)
