@@ -17,6 +17,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 from waypost._protocol.host_port import join_host_port
@@ -60,25 +61,39 @@ class Reachability:
         self._slots = Slots(SharedLimit(_DIALS_AT_ONCE_MAX))
         self._second_ends_s = 0.0
         self._this_second = SharedLimit(TESTS_PER_S_MAX)
-        self.failed: dict[InstanceKey, tuple[str, int, str, str]] = {}
+        self._failed: dict[InstanceKey, tuple[str, int, str, str]] = {}
         """The arguments of each instance's failed test, the least recently tested first."""
 
     async def test_instance(
         self, key: InstanceKey, host: str, port: int, seen_as: str, account: str
     ) -> Verified:
-        """Run ``test``, and retain a failure in ``failed``."""
+        """Run ``test``, and retain a failure."""
         result = await self.test(host, port, seen_as, account)
-        self.failed.pop(key, None)
-        if not result.reachable and port != NO_PORT and len(self.failed) < _RETAINED_MAX:
-            self.failed[key] = host, port, seen_as, account
+        self.forget(key)
+        if not result.reachable and port != NO_PORT and len(self._failed) < _RETAINED_MAX:
+            self._failed[key] = host, port, seen_as, account
         return result
 
-    async def repeat(self, key: InstanceKey) -> None:
+    async def repeat_failed(self, count: int) -> list[InstanceKey]:
+        """Repeat the ``count`` oldest failed tests, and return all instances with a failure."""
+        await asyncio.gather(*map(self._repeat, islice(self._failed, count)))
+        return list(self._failed)
+
+    def has_failed(self, instance: Instance) -> bool:
+        """Return True if a retained failure is about an instance's current address."""
+        test = self._failed.get((instance.service, instance.id), ())
+        return test[:2] == (instance.host, instance.port)
+
+    def forget(self, key: InstanceKey) -> None:
+        """Discard an instance's failure, if it has one."""
+        self._failed.pop(key, None)
+
+    async def _repeat(self, key: InstanceKey) -> None:
         """Repeat a failed test, and forget the failure if the port is now open."""
-        if test := self.failed.pop(key, None):
-            self.failed[key] = test
+        if test := self._failed.pop(key, None):
+            self._failed[key] = test
             if await self.port_state(*test) == "open":
-                self.failed.pop(key, None)
+                self.forget(key)
 
     async def test(self, host: str, port: int, seen_as: str, account: str = "") -> Verified:
         """Try to connect to ``host:port`` on behalf of the client at ``seen_as``.

@@ -8,7 +8,6 @@ A node repeats the address tests that failed at registration, and sends the resu
 
 import asyncio
 import contextvars
-from itertools import islice
 from typing import Final
 
 import msgspec
@@ -83,11 +82,11 @@ class CallFaults:
         self._task.cancel()
 
     async def _run(self) -> None:
-        node, failed = self._node, self._reachability.failed
+        node = self._node
         while True:
             await asyncio.sleep(ROUND_S)
-            await asyncio.gather(*map(self._reachability.repeat, islice(failed, _TESTS_PER_ROUND)))
-            own = [key async for key in cooperatively(list(failed)) if self._is_unreached(key)]
+            failed = await self._reachability.repeat_failed(_TESTS_PER_ROUND)
+            own = [key async for key in cooperatively(failed) if self._is_unreached(key)]
             if own:
                 self._channel.broadcast(msgspec.msgpack.encode((node.name, own)))
             self._by_node[node.name], self._unreached = (own, node.clock()), {}
@@ -100,14 +99,14 @@ class CallFaults:
 
     def _is_unreached(self, key: InstanceKey) -> bool:
         """Return True if a failed test is about a usable instance. Forget it if it is outdated."""
-        failed, (service, instance_id) = self._reachability.failed, key
+        service, instance_id = key
         record = self._node.catalog.find(service, instance_id)
         if (
             record is None
-            or (record.instance.host, record.instance.port) != failed.get(key, ())[:2]
+            or not self._reachability.has_failed(record.instance)
             or self._responds(service)
         ):
-            failed.pop(key, None)
+            self._reachability.forget(key)
             return False
         return is_pickable(record)
 
