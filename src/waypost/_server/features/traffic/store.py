@@ -66,9 +66,11 @@ _K = TypeVar("_K")
 class Series:
     """The attempts, errors, p50 and p99 of each slot."""
 
-    __slots__ = ("_end", "_points", "last", "own")
+    __slots__ = ("_end", "_points", "last", "own", "owner")
 
-    def __init__(self, slot: int) -> None:
+    def __init__(self, owner: str, slot: int) -> None:
+        self.owner = owner
+        """The identity that reported first, to whose share of the memory this series counts."""
         self.last = slot
         """The latest slot with a report, which may still be open."""
         self.own: dict[TrafficSource, Sums] = {}
@@ -145,12 +147,10 @@ class Window(NamedTuple):
 class StoredService:
     """The series and the latest slots of one service."""
 
-    __slots__ = ("owner", "recent", "summary", "total", "versions")
+    __slots__ = ("recent", "summary", "total", "versions")
 
     def __init__(self, owner: str, slot: int) -> None:
-        self.owner = owner
-        """The identity that reported first, to whose share of the memory the series count."""
-        self.total = Series(slot)
+        self.total = Series(owner, slot)
         self.versions: dict[str, Series] = {}
         self.recent: dict[int, ServiceSlot] = {}
         self.summary: tuple[int, TrafficSummary | None] = (0, None)
@@ -205,14 +205,16 @@ class TrafficStore:
     ) -> None:
         """Add a validated report. The part of its period that lies in closed slots is dropped."""
         began_s, ended_s = period
-        latest = floor(ended_s / SLOT_S)
-        service = self._service(name, reporter.identity, latest)
+        identity, latest = reporter.identity, floor(ended_s / SLOT_S)
+        service = self._service(name, identity, latest)
         if service is None:
             return
         stored: dict[str, Counts] = {}
         for version, counts in by_version.items():
             is_total = version == NO_VERSION
-            series = service.total if is_total else self._version(service, version, latest)
+            series = (
+                service.total if is_total else self._version(service, version, identity, latest)
+            )
             if series is None:
                 stored.setdefault(_OTHER_VERSIONS, Counts()).add(counts)
                 continue
@@ -267,17 +269,19 @@ class TrafficStore:
         service.total.last = max(service.total.last, slot)
         return service
 
-    def _version(self, service: StoredService, version: str, slot: int) -> Series | None:
+    def _version(
+        self, service: StoredService, version: str, identity: str, slot: int
+    ) -> Series | None:
         versions = service.versions
         if version not in versions:
             if len(versions) >= VERSIONS_MAX:
                 oldest = min(versions, key=lambda each: versions[each].last)
                 if not self._is_idle(versions[oldest]):
                     return None
-                del versions[oldest]
-            elif not self._take_series(service.owner):
+                self._series.add(versions.pop(oldest).owner, -1)
+            if not self._take_series(identity):
                 return None
-            versions[version] = Series(slot)
+            versions[version] = Series(identity, slot)
         series = versions[version]
         series.last = max(series.last, slot)
         return series
@@ -310,17 +314,19 @@ class TrafficStore:
         self.unreported = unreported
 
     def _expire(self, name: ServiceName, service: StoredService) -> None:
-        is_crowded = self._series.room(service.owner) < _SPARE * self._series.held(service.owner)
+        owner = service.total.owner
+        is_crowded = self._series.room(owner) < _SPARE * self._series.held(owner)
         if service.total.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS):
             del self.services[name]
-            self._series.add(service.owner, -1 - len(service.versions))
+            for series in (service.total, *service.versions.values()):
+                self._series.add(series.owner, -1)
             return
         for number in [each for each in service.recent if each < self.end - WINDOW_SLOTS]:
             del service.recent[number]
         for version, series in list(service.versions.items()):
             if series.last < self.end - SLOTS:
                 del service.versions[version]
-                self._series.add(service.owner, -1)
+                self._series.add(series.owner, -1)
 
     def window(self, name: ServiceName) -> Window | None:
         """Return the slots behind a service's current figures, or None if there is no traffic."""

@@ -64,7 +64,7 @@ async def service_traffic(
     store = traffic.store
     end, service, summary = store.end, store.services.get(name), store.summary(name)
     window = store.window(name) or Window([], 1.0)
-    total = (service.total if service else Series(end)).read(end - SLOTS, end)
+    total = (service.total if service else Series("", end)).read(end - SLOTS, end)
     series: dict[str, TrafficSeries] = {
         version: each.read(end - SLOTS, end)
         async for version, each in cooperatively(list(service.versions.items()) if service else ())

@@ -223,6 +223,20 @@ async def test_series_of_one_identity_leave_room(monkeypatch: pytest.MonkeyPatch
     assert (await harness.read("s-99")).is_partial
 
 
+async def test_first_reporter_cannot_hide_a_crashed_canary(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "SERIES_MAX", 20)
+    harness = TrafficHarness()
+    for service in ("orders", *(f"s-{number}" for number in range(20))):
+        harness.report("greedy", counts(5), service)
+    harness.report("shop", {"2": counts(5)})
+    harness.versions.remove("2")
+    harness.traffic.on_counts.append(rollout := Mock())
+
+    harness.report("shop", {"2": counts(5, 5)})
+
+    rollout.assert_called_once()
+
+
 async def test_idle_series_give_way_to_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "SERIES_MAX", 20)
     harness = TrafficHarness()
