@@ -84,8 +84,16 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
     if error.filename is not None:
         return f"Cannot use {error.filename} ({reason}). Choose another --data-dir."
     if error.errno == errno.EADDRINUSE:
+        options = dict[int, str]()
         for option, port in ports.items():
-            if port and _is_taken(host, port, by_udp=option == "--dns-port"):
+            if not port:
+                continue
+            if (other := options.setdefault(port, option)) != option:
+                return (
+                    f"Cannot listen on port {port} for both {other} and {option}, whether given "
+                    "or by default. Set one of these options to another port."
+                )
+            if _is_taken(host, port, by_udp=option == "--dns-port"):
                 return (
                     f"Cannot listen on {join_host_port(host, port)} because it is in use by "
                     f"{find_holder(port) or 'another process'}. Stop that process, or choose "

@@ -409,7 +409,10 @@ class Server:
             try:
                 await self._open_secured_ports()
             except OSError as error:
-                message = f"Cannot open a TLS port ({error}). Restart this node with a free port."
+                message = (
+                    f"Cannot open a TLS port ({error}). Restart this node with a free port in "
+                    "--https-port or --xds-tls-port, which must differ from its other ports."
+                )
                 self.node.problems.add_permanent(
                     NodeProblem("ComponentDown", "error", message, "TLS")
                 )

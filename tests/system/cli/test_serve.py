@@ -394,6 +394,18 @@ def test_invalid_configuration_is_refused(
     assert len(refused.err.splitlines()) == 1
 
 
+def test_port_of_two_listeners_names_both_options(cli: Cli, tmp_path: Path) -> None:
+    (secret := tmp_path / "secret").touch(0o600)
+    secret.write_text(generate_cluster_secret())
+    port, data = str(free_port()), str(tmp_path / "data")
+    ports = *FREE_PORTS, "--xds-port", port, "--xds-tls-port", port
+
+    refused = cli.spawn("serve", *ports, "--secret-file", str(secret), "--data-dir", data)
+
+    assert refused.code == 71
+    assert f"port {port} for both --xds-port and --xds-tls-port" in refused.err
+
+
 def test_uncreatable_data_dir_is_reported(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
 
