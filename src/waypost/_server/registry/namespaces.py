@@ -14,7 +14,7 @@ import msgspec
 
 from waypost._protocol.identities import DNS, IMPLIED, Grants, Identity, sha256_of
 from waypost._server.catalog.tables.identities import IdentityTable
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import Principal, identity_grants
 from waypost.model import (
     ServiceName,
     namespace_of,
@@ -100,7 +100,7 @@ def scope_of_agent(
 ) -> DnsScope | None:
     """Return the scope of an agent's DNS clients. ``namespace`` is the agent's choice, or ""."""
     dns = identities.by_name.get(DNS, IMPLIED[DNS]).grants
-    agent = Grants() if principal is None else principal.identity.grants
+    agent = identity_grants(principal)
     namespace = validate_namespace(namespace) if namespace else agent.namespace
     return _scope(dns, agent, namespace, is_enforced=identities.is_enforced)
 

@@ -29,7 +29,7 @@ from waypost._server.api.consul.names import qualified_id, service_id_of, shown_
 from waypost._server.catalog.permissions import denied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
-from waypost._server.registry.auth.principals import PRINCIPAL, using_principal
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants, using_principal
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
@@ -40,7 +40,7 @@ _SERVICE_CLAIM: Final = "nomad_service"
 def is_nomad_of(node: NodeName) -> bool:
     """Return True if the current principal has the ``nomad`` grant for a machine."""
     principal = PRINCIPAL.get()
-    machines = () if principal is None else principal.identity.grants.nomad
+    machines = identity_grants(principal).nomad
     return bool(machines) and covers(machines, node)
 
 

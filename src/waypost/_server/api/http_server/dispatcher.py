@@ -17,7 +17,12 @@ from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.responses import TEXT, BufferedResponse
 from waypost._server.api.http_server.tokens import consul_token, query_token, sent_token
-from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    PROTOCOL,
+    Principal,
+    identity_account,
+)
 from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -203,7 +208,7 @@ class ApiDispatcher:
         access = _Access(
             principal,
             None if principal is None else principal.identity.grants,
-            principal.usage.account if principal and principal.usage else "",
+            identity_account(principal),
             request.namespace,
             *self._filtered_for(principal, api),
         )

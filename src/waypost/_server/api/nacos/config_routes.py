@@ -31,7 +31,7 @@ from waypost._server.api.nacos.payloads import (
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.features.container import Features
 from waypost._server.interop.nacos.names import PUBLIC, waypost_namespace
-from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_usage
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 
@@ -145,7 +145,7 @@ class ConfigRoutes:
                 await compare()
 
         # The request holds the list as a form, as parsed text and as keys.
-        usage = None if principal is None else principal.usage
+        usage = identity_usage(principal)
         size = 3 * len(given.listening_configs)
         with contextlib.ExitStack() as stack:
             request.client.info.hold_watch(usage, size)

@@ -18,7 +18,7 @@ from waypost._server.api.nacos.payloads import ConfigId, payload_of
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import Usage
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import Principal, identity_usage
 from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
@@ -66,7 +66,7 @@ class PushSubscription(ABC):
         self.client = client
         self.size = size
         """The approximate number of bytes that the subscription's names and filters use."""
-        self.usage: Usage | None = None if principal is None else principal.usage
+        self.usage: Usage | None = identity_usage(principal)
         self.client_info = client.client_info_of(principal)
         self.is_due = self.is_dropped = False
         self.push_id = ""

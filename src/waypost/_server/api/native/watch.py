@@ -17,7 +17,12 @@ from waypost._server.catalog.permissions import denied, may_request, may_see_nam
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.limits import Usage
-from waypost._server.registry.auth.principals import Principal, identity_name
+from waypost._server.registry.auth.principals import (
+    Principal,
+    identity_grants,
+    identity_name,
+    identity_usage,
+)
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, WatchOptions
@@ -289,7 +294,7 @@ class NativeWatches:
                 f"This connection already has {wire.WATCHES_PER_CONNECTION_MAX} open watches. Use "
                 "a single watch for all services, or open another connection."
             )
-        usage = self._usage = None if principal is None else principal.usage
+        usage = self._usage = identity_usage(principal)
         size = len(service.encode())
         self._connection.client_info.hold_watch(usage, size)
         ruled = service if watch.rule else None
@@ -397,7 +402,7 @@ def _require_sites(reads: ReadView, name: str, watch: wire.Watch) -> None:
 
 
 def _sees_own_namespace(principal: Principal | None) -> bool:
-    grants = Grants() if principal is None else principal.identity.grants
+    grants = identity_grants(principal)
     return may_see_namespace(grants, grants.namespace)
 
 

@@ -43,7 +43,7 @@ from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import WATCHED, share_of
-from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.principals import Principal, identity_usage
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES
 from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.node import Node
@@ -319,7 +319,7 @@ class XdsServer:
                 raise
             if front_client is not None:
                 at_end.enter_context(front_client.carrying_stream())
-            with share_of(None if principal is None else principal.usage, what, STREAMS_MAX):
+            with share_of(identity_usage(principal), what, STREAMS_MAX):
                 yield None if self.mode == "open" else principal, client_info
 
     def namespace_of(self, context: _Context, client_info: ClientInfo) -> str:

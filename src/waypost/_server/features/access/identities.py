@@ -36,7 +36,7 @@ from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.in_use import InUseCheck
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.audit.trail import time_text
-from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
+from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, identity_grants
 from waypost._server.registry.auth.token_expiry import ends_in_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerChannels
@@ -242,7 +242,7 @@ class IdentityOperations:
 
     def _require_admin(self, *, or_viewer: bool) -> None:
         principal, catalog = PRINCIPAL.get(), self._node.catalog
-        grants = Grants() if principal is None else principal.identity.grants
+        grants = identity_grants(principal)
         if grants.admin or (or_viewer and grants.viewer):
             return
         if catalog.identities.has_admin or catalog.mode != "open":

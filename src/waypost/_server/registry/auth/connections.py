@@ -24,7 +24,12 @@ from waypost._server.pki.node_keys import fingerprint_of
 from waypost._server.registry.auth.access_warnings import AccessWarnings
 from waypost._server.registry.auth.holdings import Holder, Holdings
 from waypost._server.registry.auth.limits import Limits, Usage
-from waypost._server.registry.auth.principals import IdentityExpired, Principal, principal_of
+from waypost._server.registry.auth.principals import (
+    IdentityExpired,
+    Principal,
+    identity_account,
+    principal_of,
+)
 from waypost._server.registry.auth.seen_clients import HTTP, NO_TLS, NO_TOKEN, SeenClients
 from waypost._server.registry.auth.token_expiry import has_passed
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES
@@ -230,7 +235,7 @@ class ClientInfo(Holder):
         """The account in whose turns the scheduler runs this client's work."""
         if self.principal is None:
             return self._all.account_of("", self.address)
-        return "" if self.principal.usage is None else self.principal.usage.account
+        return identity_account(self.principal)
 
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
         """Record an event of this client in the access log."""

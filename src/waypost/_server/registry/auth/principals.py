@@ -376,15 +376,29 @@ def identity_name(principal: Principal | None) -> str:
     return principal.identity.name if principal and principal.has_token else ""
 
 
+def identity_grants(principal: Principal | None) -> Grants:
+    """Return the grants of a principal's identity, which are empty without a principal."""
+    return Grants() if principal is None else principal.identity.grants
+
+
 def identity_namespace(principal: Principal | None) -> str:
     """Return the default namespace of a principal's identity, or "" if it has none."""
-    return "" if principal is None else principal.identity.grants.namespace
+    return identity_grants(principal).namespace
+
+
+def identity_usage(principal: Principal | None) -> Usage | None:
+    """Return the resource usage of a principal's identity, or None if it has no limits."""
+    return None if principal is None else principal.usage
+
+
+def identity_account(principal: Principal | None) -> str:
+    """Return the account that a principal counts toward, or "" if it has no limits."""
+    return principal.usage.account if principal and principal.usage else ""
 
 
 def current_account() -> str:
     """Return the account that the current request counts toward, or "" if it has no limits."""
-    principal = PRINCIPAL.get()
-    return principal.usage.account if principal and principal.usage else ""
+    return identity_account(PRINCIPAL.get())
 
 
 def principal_of(node: Node, token: str, *, is_local: bool = False) -> Principal | None:
