@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.host_names import address_family
 from waypost._protocol.host_port import join_host_port
 
 _PROC: Final = Path("/proc")
@@ -40,20 +41,6 @@ class PortHolder(msgspec.Struct, frozen=True, gc=False):
         is_short = len(self.command) <= _COMMAND_CHARS_MAX
         command = self.command if is_short else self.command[: _COMMAND_CHARS_MAX - 3] + "..."
         return f"process {self.pid} ({command})"
-
-
-def _bind_error(host: str, port: int, kind: int) -> OSError | None:
-    """Try to bind a socket to an address. Return None on success, or the error on failure."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, kind) as trial:
-        # On Windows, SO_REUSEADDR would allow binding a port on which another socket listens.
-        if kind == socket.SOCK_STREAM and sys.platform != "win32":
-            trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            trial.bind((host, port))
-        except OSError as error:
-            return error
-    return None
 
 
 def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
@@ -114,9 +101,16 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
 
 
 def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
-    kinds = (socket.SOCK_STREAM, socket.SOCK_DGRAM)[: 1 + by_udp]
-    errors = (_bind_error(host, port, kind) for kind in kinds)
-    return any(error is not None and error.errno == errno.EADDRINUSE for error in errors)
+    for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)[: 1 + by_udp]:
+        with socket.socket(address_family(host), kind) as trial:
+            # On Windows, SO_REUSEADDR would allow binding a port on which another socket listens.
+            if kind == socket.SOCK_STREAM and sys.platform != "win32":
+                trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                trial.bind((host, port))
+            except OSError as error:
+                return error.errno == errno.EADDRINUSE
+    return False
 
 
 def count_waiting(port: int) -> int:

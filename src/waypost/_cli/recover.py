@@ -59,9 +59,8 @@ def recover(directories: tuple[Path, ...], accept_data_loss: bool) -> int:
     if not is_for_people:
         output.print_json(_as_json(recovery, agreed))
     elif agreed:
-        starts = [each.name for each in recovery.survivors if each.is_taken]
         echo(
-            f"Recovery is complete. Start {' and '.join(starts)} as before, then add the "
+            f"Recovery is complete. Start {' and '.join(recovery.members)} as before, then add the "
             "other nodes as new members.",
             "Recent changes to splits may be lost, and running rollouts will be paused, so review "
             "them with 'waypost list splits' and 'waypost list rollouts'.",
@@ -133,7 +132,7 @@ def _as_json(recovery: "Recovery", written: bool) -> dict[str, object]:
         "epoch": recovery.epoch.number,
         "lineage": f"{recovery.epoch.lineage:016x}",
         "engine": recovery.epoch.engine,
-        "members": [each.name for each in recovery.survivors if each.is_taken],
+        "members": recovery.members,
         "last": recovery.last,
         "committed": recovery.surely,
         "directories": [

@@ -272,6 +272,11 @@ def lookup_allowance_s(host: str) -> float:
     return 0.0 if is_ip_address(host) else LOOKUP_TIMEOUT_S
 
 
+def address_family(host: str) -> socket.AddressFamily:
+    """Return the socket family for an IP address. A host name counts as IPv4."""
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
 @name_cache(NAMES_MAX)
 def is_ip_address(host: str) -> bool:
     """Return True if ``host`` is an IP address, which needs no lookup."""

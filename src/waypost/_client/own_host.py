@@ -15,7 +15,7 @@ from typing import Final, Literal
 from waypost._client.application import SafeLogger
 from waypost._client.connection import Connection
 from waypost._client.desired_state import HOST_TO_FIND, PLACEHOLDER_PORT
-from waypost._client.host_names import is_ip_address
+from waypost._client.host_names import address_family, is_ip_address
 from waypost._protocol.generated_ids import generated_id
 from waypost._protocol.ip import is_loopback
 from waypost.model import Instance
@@ -143,8 +143,7 @@ def warn_about_loopback(host: str, port: int) -> None:
 
 def _accepts(host: str, port: int) -> bool:
     # Gevent's sockets would resolve the address on a thread pool, which can crash at exit.
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with suppress(OSError), closing(_socket.socket(family)) as probe:
+    with suppress(OSError), closing(_socket.socket(address_family(host))) as probe:
         probe.settimeout(_CONNECT_S)
         probe.connect((host, port))
         return True
@@ -155,8 +154,7 @@ def may_be_local(host: str) -> bool:
     """Return False for an IP address of another machine, as when the node is behind a tunnel."""
     if not is_ip_address(host):
         return True
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+    with suppress(OSError), socket.socket(address_family(host), socket.SOCK_DGRAM) as probe:
         probe.bind((host, 0))
         return True
     return False

@@ -62,7 +62,7 @@ from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.overrides import OverrideList
 from waypost._protocol.queries import select
 from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
-from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
+from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus, omitted_fields
 from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
 from waypost._protocol.unconfirmed import is_awaited
 from waypost._protocol.wire import ServiceSummary
@@ -539,7 +539,7 @@ class Registry:
         for name, seconds in durations.items():
             if seconds is not None:
                 given[f"{name}_ms"] = validate_duration_ms(name, seconds)
-        omitted = tuple(name for name in RolloutPlan.__struct_fields__ if name not in given)
+        omitted = omitted_fields(given)
         try:
             validate_plan(plan := RolloutPlan(**given))
             return await self._core.rollout(

@@ -1,5 +1,6 @@
 """The requests that control a rollout, and the status that they return."""
 
+from collections.abc import Container
 from typing import Literal, Self
 
 import msgspec
@@ -11,6 +12,11 @@ from waypost._protocol.traffic import TrafficSource
 from waypost.model import ServiceName
 
 RolloutAction = Literal["status", "start", "pause", "resume", "abort", "promote"]
+
+
+def omitted_fields(given: Container[str]) -> tuple[str, ...]:
+    """Return the names of the fields of ``RolloutPlan`` that a client has not given."""
+    return tuple(name for name in RolloutPlan.__struct_fields__ if name not in given)
 
 
 class RolloutRequest(msgspec.Struct, frozen=True, array_like=True):

@@ -65,6 +65,11 @@ class Recovery(msgspec.Struct, frozen=True):
     failure: list[str]
     """The lines that describe a failed entry and the writes that are discarded with it, if any."""
 
+    @property
+    def members(self) -> list[str]:
+        """The names of the nodes that form the new cluster."""
+        return [each.name for each in self.survivors if each.is_taken]
+
 
 def plan(paths: Sequence[Path]) -> Recovery:
     """Inspect the data directories without modifying them, and return a recovery plan."""

@@ -18,7 +18,14 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, TypeVar
 
-from waypost._client.host_names import NAMES_MAX, THREADS_MAX, HostNames, LookupPolicy, try_each
+from waypost._client.host_names import (
+    NAMES_MAX,
+    THREADS_MAX,
+    HostNames,
+    LookupPolicy,
+    address_family,
+    try_each,
+)
 from waypost._protocol.ip import Address, is_loopback, read_address
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
@@ -253,7 +260,7 @@ def _is_of_this_machine(address: str) -> bool:
     For a local destination, the kernel uses the destination as the source address. The function
     therefore connects a UDP socket and compares the two addresses.
     """
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    family = address_family(address)
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.connect((address, 9))  # Connecting a UDP socket sends no packets.
         return read_address(sock.getsockname()[0]) == read_address(address)

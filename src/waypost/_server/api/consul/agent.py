@@ -63,7 +63,13 @@ from waypost._server.api.consul.bodies import (
     read_status,
     wanted,
 )
-from waypost._server.api.consul.call import JSON, Call, encode_array, encode_json, encode_object
+from waypost._server.api.consul.call import (
+    JSON,
+    Call,
+    encode_array,
+    encode_json,
+    encode_sorted,
+)
 from waypost._server.api.consul.catalog_view import (
     MAINTENANCE,
     NodesView,
@@ -383,9 +389,13 @@ async def service(call: Call) -> BufferedResponse:
     from that value or the wait times out.
     """
     agent = Agent(call)
-    record = agent.find(call.rest)
-    if record is None:
-        raise ConsulError(404, f"unknown service ID: {call.rest[:200]}")
+
+    def find() -> Record:
+        if (found := agent.find(call.rest)) is None:
+            raise ConsulError(404, f"unknown service ID: {call.rest[:200]}")
+        return found
+
+    record = find()
     known, left_s = call.query.one("hash"), remaining(call.query.wait_s)
     shown = _hashed(call, record)
     while known == shown["ContentHash"] and (seconds := left_s()) > 0:
@@ -393,9 +403,7 @@ async def service(call: Call) -> BufferedResponse:
         await call.hold(call.state.topic(name), call.reads.revision, seconds)
         if call.state.waits.is_closing or call.request.is_repeated:
             break
-        record = agent.find(call.rest)
-        if record is None:
-            raise ConsulError(404, f"unknown service ID: {call.rest[:200]}")
+        record = find()
         shown = _hashed(call, record)
     headers = [(b"x-consul-contenthash", shown["ContentHash"].encode())]
     return call.plain(shown, headers=headers)
@@ -432,7 +440,7 @@ async def _keyed_by(
     async for group in cooperatively(groups):
         for entry in filter(test, group):
             put(entry[field], msgspec.Raw(encode_json(entry)))
-    parts = await encode_object((key, keyed[key]) for key in await sorted_cooperatively(keyed))
+    parts = await encode_sorted(keyed)
     return response_of(call.formatted(parts), JSON, [])
 
 

@@ -38,7 +38,7 @@ from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.restores import RECENT
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.runtime.chunking import json_array
+from waypost._server.runtime.chunking import json_array, sorted_cooperatively
 from waypost.errors import (
     TooStale,
     Unavailable,
@@ -396,6 +396,11 @@ async def encode_array(
     return await json_array(
         (b"" if each is None else encode_json(each) for each in values), start, end
     )
+
+
+async def encode_sorted(members: Mapping[str, object]) -> list[bytes]:
+    """Encode a JSON object with sorted keys, as Go encodes a map."""
+    return await encode_object((key, members[key]) for key in await sorted_cooperatively(members))
 
 
 async def encode_object(

@@ -30,7 +30,13 @@ from waypost._server.api.consul.bodies import (
     reported_check,
     wanted_in_catalog,
 )
-from waypost._server.api.consul.call import Call, encode_array, encode_json, encode_object
+from waypost._server.api.consul.call import (
+    Call,
+    encode_array,
+    encode_json,
+    encode_object,
+    encode_sorted,
+)
 from waypost._server.api.consul.catalog_view import CatalogView, may_change, put_by_id, rank_of
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import (
@@ -81,7 +87,7 @@ async def _all_services(call: Call) -> list[bytes]:
         if call.lists(name)
     }
     listed[OWN_SERVICE] = ()
-    return await encode_object((name, listed[name]) for name in await sorted_cooperatively(listed))
+    return await encode_sorted(listed)
 
 
 async def _matching_services(call: Call, test: Test) -> list[bytes]:
@@ -96,7 +102,7 @@ async def _matching_services(call: Call, test: Test) -> list[bytes]:
         if tags := {tuple(each["ServiceTags"]) async for each in entries if test(each)}:
             shown = rows[name][0] if name in rows and catalog.shows(name) else dotted_name(name)
             listed[_respelled(call, name, shown)] = sorted(set[str]().union(*tags))
-    return await encode_object((name, listed[name]) for name in await sorted_cooperatively(listed))
+    return await encode_sorted(listed)
 
 
 def _respelled(call: Call, service: str, listed: str) -> str:

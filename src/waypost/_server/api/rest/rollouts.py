@@ -6,7 +6,7 @@ import msgspec
 
 from waypost._protocol.readiness import ReadyRequest
 from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutRequest
+from waypost._protocol.rollouts import RolloutRequest, omitted_fields
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.requests import read_body
 from waypost._server.api.rest.call import Call
@@ -45,7 +45,7 @@ async def get_rollout(call: Call) -> Response:
 async def start_rollout(call: Call, body: RolloutBody) -> Response:
     plan = RolloutPlan(**{name: getattr(body, name) for name in RolloutPlan.__struct_fields__})
     given = msgspec.json.decode(await read_body(call.request), type=dict[str, msgspec.Raw])
-    omitted = tuple(name for name in RolloutPlan.__struct_fields__ if name not in given)
+    omitted = omitted_fields(given)
     return await _respond(call, RolloutRequest(call.service, "start", body.version, plan, omitted))
 
 

@@ -5,6 +5,7 @@ less often clients are asked to send them, which bounds the share of the node's 
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -273,9 +274,9 @@ class Traffic:
 
 
 def _by_version(rows: list[InstanceCounts]) -> dict[str, Counts]:
-    totals: dict[str, Counts] = {}
+    totals: dict[str, Counts] = defaultdict(Counts)
     for row in rows:
-        (totals.get(row.version) or totals.setdefault(row.version, Counts())).add(row.counts)
+        totals[row.version].add(row.counts)
     return totals
 
 
