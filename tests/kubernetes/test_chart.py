@@ -206,7 +206,9 @@ def test_agents_and_syncs_follow_a_rotated_secret(
     namespace.apply(json.loads(manifest))
     release.upgrade("replicas=4")
     wait(lambda: logins().isdisjoint(before))
-    release.waypost("cluster rotate --finish")
+    restart_nodes(release)  # A connection with the previous fingerprint blocks the last step.
+    wait_for_members(release, 4)
+    wait(lambda: release.waypost("cluster rotate --finish >&2 && echo done", check=False))
     restart_nodes(release)
 
     wait_for_members(release, 4)
