@@ -91,7 +91,7 @@ STAGES = (
             "tests/unit/server/pki",
         ),
         # The first case expects the wording of a newer click, and the second needs the MCP SDK.
-        keywords="not polcy and not hook_admits_only_own_hosts",
+        keywords="not dedline and not hook_admits_only_own_hosts",
         sync_backend="zookeeper",
         workers=4,
     ),
