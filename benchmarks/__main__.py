@@ -8,7 +8,7 @@ capacity  the CPU time and memory of an instance, a request, a watch and a check
 etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
 cluster   three nodes compared with a three-member etcd cluster (same requirements)
 failover  the write outage after the leader is killed, compared with etcd
-crash     detection of a killed provider, fan-out to 1,000 watchers, and 100 registry crashes
+crash     the acknowledged writes that survive 200 kills of the registry
 idle      the CPU time of an idle secured client, in the client and in the node
 tls       a secured cluster under a handshake flood, a node failure and a revocation
           (with --against, the CPU time per request with and without TLS)

@@ -74,12 +74,12 @@ async def _measure(
     async def watch() -> None:
         async with waypost.connect(line, cache_dir=None) as registry:
             async for change in registry.watch("bench"):
-                instance = change.record.instance
-                if change.kind != "down" and change.record.health == "passing":
+                record, instance = change.record, change.record.instance
+                if change.kind != "down" and record.health == "passing" and not record.suspect:
                     healthy.add(instance.id)
                 elif instance.id in healthy:
                     healthy.remove(instance.id)
-                    failed[instance.node] = change.record.why
+                    failed[instance.node] = record.why
 
     def print_failures(when: str) -> None:
         print(f"  {len(failed)} of {AGENTS} machines failed {when}", *list(failed.values())[:1])
@@ -133,7 +133,7 @@ async def _measure(
         processes["m0"].kill()
         began_s = time.monotonic()
         await _until(lambda: "m0" in failed)
-        print(f"  a killed agent's services were critical after {time.monotonic() - began_s:.1f} s")
+        print(f"  a killed agent's services were suspect after {time.monotonic() - began_s:.1f} s")
 
 
 async def _print_cost(

@@ -3,11 +3,8 @@
 import subprocess
 import sys
 
-TESTS = (
-    "tests/system/processes/test_fanout.py",
-    "tests/system/processes/test_durability.py",
-)
+TESTS = "tests/system/processes/test_durability.py"
 
 
 def main() -> None:
-    subprocess.run([sys.executable, "-m", "pytest", "-q", "-s", *TESTS], check=True)
+    subprocess.run([sys.executable, "-m", "pytest", "-q", "-s", TESTS], check=True)

@@ -131,7 +131,10 @@ def compare_recovery(here: Build, other: Build, count: int, rounds: int) -> bool
 
 
 def _recovery(python: str, count: int) -> Figures:
-    with servers.waypost(python, 3) as server, _connected(python, server, count) as (fleet, _):
+    with (
+        servers.waypost(python, 3) as server,
+        _connected(python, server, count, "listen") as (fleet, _),
+    ):
         time.sleep(processes.SETTLE_S)
         leader = fleet.with_role("leader")
         moved = fleet.shares()[leader.name]
