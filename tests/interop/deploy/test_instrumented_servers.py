@@ -151,10 +151,10 @@ async def test_spawned_workers_inherit_the_call(tmp_path: Path) -> None:
 async def test_own_hook_takes_precedence(name: str, tmp_path: Path) -> None:
     kind = "asgi" if "uvicorn" in name else "wsgi"
     setup = f"import waypost; {kind} = waypost.{kind}.registered({kind}, 'orders', version='2')"
-    async with served(f"{RUN}zone a -- {SERVERS[name]}", tmp_path, setup) as server:
+    async with served(f"{RUN}tag a -- {SERVERS[name]}", tmp_path, setup) as server:
         await wait_until(server.is_ready, "the server is ready")
         await server.get()
-        assert [(each.version, each.zone) for each in server.instances] == [("2", "a")]
+        assert [(each.version, each.tags) for each in server.instances] == [("2", ("a",))]
         await server.stop()
 
         assert (await server.reports.take()).requests == 1
