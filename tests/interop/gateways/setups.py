@@ -23,6 +23,7 @@ from tests.support.ports import free_ports
 from tests.support.processes import WAYPOST, Process
 from tests.support.waiting import poll_until
 
+NGINX_LOG = "/var/log/nginx/waypost.log"
 PAGE = (ROOT / "docs/how-to/gateways.md").read_text()
 USERS = 4
 """The number of simultaneous requests under load."""
@@ -153,7 +154,7 @@ class Setup:
         """Start nginx with the DNS of an agent."""
         addresses = {"127.0.0.1:8080": f"127.0.0.1:{self.port}", ":9000": f":{self.upstream_port}"}
         config = file_of("orders.conf", {**addresses, "127.0.0.1:8600": self._agent_dns()})
-        config = config.replace("/var/log/nginx/waypost.log", "access.log")
+        config = config.replace(NGINX_LOG, "access.log")
         if keeps_marks:
             config = config.replace('proxy_set_header baggage "";', "")
             config = config.replace('{"msec"', '{"baggage":"$http_baggage","msec"')
@@ -183,7 +184,8 @@ class Setup:
 
     def start_report(self) -> Process:
         """Start the guide's pipeline."""
-        (line,) = set(re.findall(r"^tail .*", PAGE, re.MULTILINE))
+        page = PAGE.replace(NGINX_LOG, "access.log")
+        (line,) = set(re.findall(r"^tail .*", page, re.MULTILINE))
         command = ["sh", "-c", line.replace("waypost", " ".join(WAYPOST))]
         process = Process(command, cwd=self.directory, env=self.cluster.cli.env, own_group=True)
         return self.cluster.enter_context(process)
