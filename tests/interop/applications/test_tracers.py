@@ -43,9 +43,17 @@ trace_id = lambda: tracer.current_span().trace_id
 """,
     "sentry": """
 import sentry_sdk
+from sentry_sdk.integrations import fastapi, flask, starlette
 class Discard(sentry_sdk.Transport):
     capture_envelope = lambda *_: None
-sentry_sdk.init("http://key@sentry.invalid/1", transport=Discard, traces_sample_rate=1)
+sentry_sdk.init(
+    "http://key@sentry.invalid/1", transport=Discard, traces_sample_rate=1,
+    # Detection imports every installed LLM library. The default integration of http.client stays.
+    auto_enabling_integrations=False,
+    integrations=[
+        fastapi.FastApiIntegration(), flask.FlaskIntegration(), starlette.StarletteIntegration()
+    ],
+)
 trace_id = lambda: sentry_sdk.get_current_span().trace_id
 """,
 }
