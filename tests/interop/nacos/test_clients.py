@@ -87,18 +87,19 @@ def test_client_follows_a_service_and_survives_the_leader(
 
 
 @pytest.mark.parametrize("end", ["kill", "stop"])
-def test_instance_outlives_its_only_node_by_15_s(
+def test_instance_outlives_its_only_node_by_two_leases(
     end: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
+    api.register("shop", "other")  # The registry would keep a service's last instance for an hour.
     leader = asyncio.run(cluster.leader())
     with Client("go", tmp_path, leader.http, 8001) as client:
         client.command("register")
         began = time.monotonic()
         getattr(leader, end)()
 
-        poll_until(lambda: not api.instances("shop"))
+        poll_until(lambda: list(api.instances("shop")) == ["other"], timeout_s=90)
 
-    assert time.monotonic() - began >= 15
+    assert time.monotonic() - began >= 2 * 15
 
 
 def test_client_keeps_its_instance_without_a_quorum(
