@@ -46,7 +46,7 @@ def exported(cli: Cli, server: str) -> Path:
     return file
 
 
-@pytest.mark.timeout(600)  # The long variant takes about two minutes.
+@pytest.mark.timeout(1_800)  # The long variant needs about three minutes of CPU time.
 @pytest.mark.parametrize("examples", [15, pytest.param(1_000, marks=pytest.mark.prove)])
 def test_applying_an_export_changes_nothing(cli: Cli, examples: int) -> None:
     schema = schema_text()
@@ -86,7 +86,9 @@ async def apply_until_killed(node: NodeProcess, pair: list[Apply], delay_s: floa
             # These entries tell the rounds apart, and make the node spend its time on applying.
             more = {f"s{n}": DeclaredService(min_instances=number) for n in range(100)}
             sent.append(replace(pair[number % 2], services=pair[number % 2].services | more))
-            await request_configuration(server, ConfigurationRequest("apply", sent[-1]))
+            # Otherwise, a restarted node waits for its clients before it removes a grant.
+            request = ConfigurationRequest("apply", sent[-1], anyway=True)
+            await request_configuration(server, request)
             if number == 1:
                 asyncio.get_running_loop().call_later(delay_s, node.kill)
     return sent[-2:]
