@@ -27,11 +27,6 @@ def described() -> dict[str, Any]:
     for body in ("Registration", "RegisterItem"):
         for field in ("checks", "mcp", "a2a"):
             del schema["components"]["schemas"][body]["properties"][field]
-    # Only a disabled instance has a reason. msgspec cannot describe a rule for two fields.
-    schema["components"]["schemas"]["OverrideBody"]["anyOf"] = [
-        {"properties": {"why": {"const": ""}}},
-        {"properties": {"enabled": {"const": False}}, "required": ["enabled"]},
-    ]
     # Steps must increase, and webhooks resemble check targets.
     plan = schema["components"]["schemas"]["RolloutBody"]["properties"]
     plan["steps"]["enum"] = [[1e-9], [1, 10, 50, 100], list(range(1, RULE_ITEMS_MAX + 1))]

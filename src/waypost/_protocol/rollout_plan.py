@@ -8,7 +8,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from waypost.errors import Invalid
-from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_MAX
+from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_MAX, TEXT_PATTERN
 
 DURATION_MS_MAX: Final = 30 * 86_400_000
 """The longest duration in a plan. A longer one is more likely a mistake in the unit."""
@@ -21,7 +21,9 @@ _Duration = Annotated[int, Meta(ge=0, le=DURATION_MS_MAX)]
 _Share = Annotated[float, Meta(ge=0.01, le=100)]
 _Steps = Annotated[tuple[_Share, ...], Meta(min_length=1, max_length=RULE_ITEMS_MAX)]
 _Url = Annotated[str, Meta(max_length=STRING_CHARS_MAX)]
-_Tenant = Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX)]
+_Tenant = Annotated[
+    str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, extra_json_schema={"pattern": TEXT_PATTERN})
+]
 
 
 class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):

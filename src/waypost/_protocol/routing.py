@@ -219,8 +219,8 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
     if rule.rollout is None or rule.shares:
         _validate_shares(rule.shares)
     if (rollout := rule.rollout) is not None:
-        _validate_names((rollout.version,), "version")
-        _validate_names(rollout.plan.witnesses, "witnesses")
+        validate_names((rollout.version,), "version")
+        validate_names(rollout.plan.witnesses, "witnesses")
         validate_plan(rollout.plan)
         if not 0 <= rollout.step < len(rollout.plan.steps):
             raise Invalid("The rollout has no such step. Use one of its steps.", field="step")
@@ -229,7 +229,7 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
 
 
 def _validate_shares(shares: dict[str, float]) -> None:
-    _validate_names(shares, "shares")
+    validate_names(shares, "shares")
     for value in shares.values():
         if not 0 <= value <= 100:
             raise Invalid(
@@ -242,7 +242,8 @@ def _validate_shares(shares: dict[str, float]) -> None:
         )
 
 
-def _validate_names(names: Collection[str], field: str) -> None:
+def validate_names(names: Collection[str], field: str) -> None:
+    """Raise ``Invalid`` unless a rule can store these names of versions or witnesses."""
     if len(names) > RULE_ITEMS_MAX:
         raise Invalid(
             f"The field {field} has {len(names)} entries, but the limit is {RULE_ITEMS_MAX}. "

@@ -23,6 +23,8 @@ _DOTTED: Final = re.compile(
 """Matches a service, its namespace, and optionally a site and a lane."""
 LANE_PATTERN: Final = f"^({_LABEL})?$"
 """The JSON Schema pattern of a lane that may be empty."""
+NAMESPACE_PATTERN: Final = f"^/?({_LABEL})?$"
+"""The JSON Schema pattern of a namespace that may be empty, or "/" for none."""
 _is_label: Final = re.compile(_LABEL).fullmatch
 
 

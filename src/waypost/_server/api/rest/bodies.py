@@ -73,7 +73,7 @@ from waypost.model._limits import (
     META_VALUE_CHARS_MAX,
     SERVICE_PATTERN,
     TARGET_CHARS_MAX,
-    TEXT_CHARS_MAX,
+    TEXT_PATTERN,
     TTL_MS_MAX,
     TTL_MS_MIN,
     WEIGHT_MAX,
@@ -105,7 +105,6 @@ DRAIN_S_MAX: Final = 300.0
 
 The request stays open during the drain, so the deadline needs an upper bound.
 """
-_PRINTABLE: Final = r"[^\x00-\x1f\x7f-\xa0]"
 SERVICE_SCHEMA: Final[Mapping[str, Any]] = {"type": "string", "pattern": SERVICE_PATTERN}
 ID_SCHEMA: Final[Mapping[str, Any]] = {
     "type": "string",
@@ -134,8 +133,8 @@ Weight = Annotated[
         "for the default of 1."
     ),
 ]
-Text = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_PRINTABLE}{{0,{TEXT_CHARS_MAX}}}$"})]
-Key = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_PRINTABLE}{{1,{TEXT_CHARS_MAX}}}$"})]
+Text = Annotated[str, Meta(extra_json_schema={"pattern": TEXT_PATTERN})]
+Key = Annotated[str, Meta(extra_json_schema={"pattern": TEXT_PATTERN, "minLength": 1})]
 Tags = Annotated[tuple[str, ...], _documented("Labels that queries can filter by.")]
 Pairs = Annotated[
     dict[Key, Annotated[str, Meta(extra_json_schema={"maxLength": META_VALUE_CHARS_MAX})]],

@@ -9,11 +9,11 @@ from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutRequest, omitted_fields
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.requests import read_body
+from waypost._server.api.rest.bodies import Text
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady
 from waypost._server.api.rest.handlers import json_response
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
-from waypost.model._limits import TEXT_CHARS_MAX
 
 
 class RolloutBody(RolloutPlan, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -22,7 +22,7 @@ class RolloutBody(RolloutPlan, frozen=True, kw_only=True, forbid_unknown_fields=
     An omitted field has the value of the service's declared plan, if there is one.
     """
 
-    version: Annotated[str, msgspec.Meta(min_length=1, max_length=TEXT_CHARS_MAX)]
+    version: Annotated[Text, msgspec.Meta(min_length=1)]
     """The version to roll out."""
 
 
@@ -30,7 +30,7 @@ class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An action on the latest rollout."""
 
     action: Literal["pause", "resume", "abort", "promote"]
-    version: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    version: Text = ""
     """For "promote", another version to accept, even one that has not started."""
 
 

@@ -50,7 +50,7 @@ from waypost._server.features.diagnostics.operations import (
 )
 from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.features.diagnostics.releases import Releases
-from waypost.model._names import LANE_PATTERN
+from waypost.model._names import LANE_PATTERN, NAMESPACE_PATTERN
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
@@ -78,7 +78,9 @@ _HEALTH: Final = Parameter(
 _SITE: Final = Parameter("site", "Only include results from this site, which may be a remote site.")
 _LIMIT: Final = Parameter("limit", "The approximate maximum number of results.", _REVISION)
 _KEY_NAMESPACE: Final = Parameter(
-    "namespace", "The namespace of the keys, or `/` for none. The default is that of the token."
+    "namespace",
+    "The namespace of the keys, or `/` for none. The default is that of the token.",
+    {"type": "string", "pattern": NAMESPACE_PATTERN},
 )
 _IN_NAMESPACE: Final = Parameter(
     "namespace", "Only include the services of this namespace, or with `/` those that have none."

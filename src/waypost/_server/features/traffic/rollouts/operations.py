@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.rollout_plan import validate_plan
 from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
-from waypost._protocol.routing import RoutingRule, validate_rule
+from waypost._protocol.routing import RoutingRule, validate_names, validate_rule
 from waypost._server.catalog.rollouts import Running, begun, in_state, overtaken, started
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
@@ -55,6 +55,7 @@ class RolloutOperations:
             Rejected: The action does not fit the rollout's state.
         """
         service = validate_service(request.service)
+        validate_names((request.version,), "version")
         request = replace(request, service=service)
         if request.action != "status":
             require(SetRouting(service, None))
