@@ -49,8 +49,8 @@ class Platform:
         """The end of the new version's first step, unless an old pod goes earlier."""
         self._must_stop = False
         """Whether the current version is faulty, and can be compared with a good one."""
-        self._began_s, self._left_over_s = 0.0, -math.inf
-        """When the deploy began, and when ``_is_left_over`` was last true for a pod."""
+        self._had_left_over = False
+        """Whether ``_is_left_over`` has been true for a pod since the deploy began."""
         self._lock = asyncio.Lock()
         self._findings: dict[tuple[str, str], Finding] = {}
 
@@ -97,7 +97,9 @@ class Platform:
 
         With ``waits``, the platform stops an old pod only while all new ones are ready.
         """
-        began_s = self._began_s = self._world.elapsed_s
+        began_s = self._world.elapsed_s
+        # The deploy's first pod can cause the eviction, before the first observation.
+        self._had_left_over = any(map(self._is_left_over, self.deployment.all_providers))
         self._version, self._small_until_s, self._must_stop = version, 0, False
         until_s, is_done = began_s + timeout_s, False
         while not is_done and self._world.elapsed_s < until_s:
@@ -202,12 +204,10 @@ class Platform:
         await advance(_PACE_S)
         now_s, serving = self._world.elapsed_s, self._serving()
         self._fewest = max(1, min(self._fewest, len(serving)))
-        if any(map(self._is_left_over, self.deployment.all_providers)):
-            self._left_over_s = now_s
+        self._had_left_over |= any(map(self._is_left_over, self.deployment.all_providers))
         if was_disturbed(self.deployment, now_s):
             return
-        is_stale = self._left_over_s >= self._began_s
-        limit = "a pod that stopped during an outage is still listed" if is_stale else ""
+        limit = "a pod that stopped during an outage is still listed" if self._had_left_over else ""
         shares = self.consumer.shares(SERVICE)
         if set(shares) != {each.address for each in serving}:
             self._find("wrong instances", f"the shares are {shares} for {serving}", now_s, limit)
