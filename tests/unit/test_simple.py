@@ -203,6 +203,17 @@ def test_unsent_request_goes_to_another_provider(registry: ServiceRegistry, app:
             consumer.call_service(f"{dead.url}/older")
 
 
+def test_connection_error_names_the_address(registry: ServiceRegistry) -> None:
+    dead = App()
+    dead.close()
+    registry.register("unreachable", dead.url)
+    with ServiceConsumer(registry) as consumer:
+        url = url_at(consumer, "unreachable", dead)
+
+        with pytest.raises(httpx2.ConnectError, match=f"at {dead.url.removeprefix('http://')}"):
+            consumer.call_service(url)
+
+
 @pytest.mark.parametrize(
     ("method", "options", "status"),
     [

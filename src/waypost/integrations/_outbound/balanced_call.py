@@ -415,8 +415,10 @@ class BalancedCall(ABC, Generic[_R]):
         if endpoint is not None and outcome != "failed_before_sending":
             self._last_response = error if self.is_response(error) else None
         if endpoint is None:
+            last = started.endpoint.instance
             error.add_note(
                 f"Waypost tried these instances of {started.service.name}: {', '.join(self.tried)}."
+                f" This error is from the attempt at {join_host_port(last.host, last.port)}."
             )
         return endpoint
 
