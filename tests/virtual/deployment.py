@@ -44,11 +44,13 @@ from waypost._protocol.admin_wire import AccessRequest, ClusterRequest
 from waypost._protocol.commands import Apply
 from waypost._protocol.configuration import ConfigurationRequest
 from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.identities import CREDENTIALS_MAX, Grants, sha256_of
 from waypost._protocol.provider_wire import Drained
 from waypost._protocol.trust_rules import TrustRule
+from waypost._server.agent.app import REFRESH_S
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.operator_token import operator_token
+from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import WaypostError
 
 P = TypeVar("P", bound=Program)
@@ -121,6 +123,8 @@ class Deployment:
         """When the steps of a generated scenario end if no operation takes any time."""
         self._tokens: dict[str, str] = {}
         self._unrotated: list[str] = []
+        self._in_use_until_s: list[float] = []
+        """When each replaced default token stops counting as in use, oldest first."""
         self._has_rotated_secret = False
         self._apis: dict[str, str] = {}
         self._numbers = itertools.count(1)
@@ -259,12 +263,16 @@ class Deployment:
         """Rotate the agents' default token, and the first token of each Python application.
 
         A Python client uses its new token from its next start. Repeated rotations before that
-        would be refused, because an identity has only a few tokens.
+        would be refused, because an identity has only a few tokens. For the same reason, a rotation
+        that ends the oldest default token waits until the nodes no longer count its requests.
         """
+        if len(self._in_use_until_s) == CREDENTIALS_MAX - 1:
+            await advance(max(0, self._in_use_until_s.pop(0) - self.world.elapsed_s))
         names, self._unrotated = [*self._unrotated, _APPS], []
         for name in names:
             await self._set_token(AccessRequest("rotate", name, ms=_OVERLAP_MS))
         self._write(_APPS, self._tokens[_APPS])
+        self._in_use_until_s.append(self.world.elapsed_s + REFRESH_S + RECENT_S)
 
     async def rotate_secret(self) -> None:
         """Begin a rotation of the cluster secret. The clients keep the old fingerprint.
