@@ -17,8 +17,6 @@ import httpx
 import httpx2
 import pytest
 import requests
-import responses
-import respx
 import urllib3
 
 import waypost
@@ -209,6 +207,9 @@ async def test_used_session_can_be_copied_with_its_retries() -> None:
 
 
 async def test_mocks_see_the_name_and_leave_the_patch() -> None:
+    # The environment of 'make test-floors' lacks these libraries.
+    responses, respx = map(pytest.importorskip, ("responses", "respx"))
+
     def call() -> list[str]:
         return [library.get(URL, verify=False).text[:4] for library in (requests, httpx)]
 

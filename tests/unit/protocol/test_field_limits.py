@@ -40,6 +40,8 @@ REQUESTS = (
 def sample(kind: inspect.Type) -> Any:
     """Return a small valid value of a type."""
     match kind:
+        case inspect.Metadata():
+            return sample(kind.type)
         case inspect.StructType():
             return kind.cls(**{f.name: sample(f.type) for f in kind.fields if f.required})
         case inspect.UnionType():
@@ -57,6 +59,8 @@ def sample(kind: inspect.Type) -> Any:
 def oversized(kind: inspect.Type) -> Iterator[Any]:
     """Yield values of a type in which exactly one string, collection or number is too large."""
     match kind:
+        case inspect.Metadata():
+            yield from oversized(kind.type)
         case inspect.StructType():
             for field in kind.fields:
                 for value in oversized(field.type):
