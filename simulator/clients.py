@@ -137,7 +137,7 @@ class SimulatedClient:
         self._next(0)
 
     def end(self) -> None:
-        """Drop the remaining tasks, and retry the current request without ever giving up."""
+        """Drop the remaining tasks, and retry the current request on each machine in turn."""
         self._tasks.clear()
         self._is_ending = True
 
@@ -195,12 +195,15 @@ class SimulatedClient:
         if not self._is_ending and now - self._called > self._gives_up_after:
             self._give_up(now)
             return
-        if self._is_ending:
-            # Random choices could miss the repaired machines until the run's time is up.
-            self._machine = (self._machine + 1) % self._machines
-        else:
-            self._machine = self._rng.randrange(self._machines)
+        self._machine = self._next_machine(leader=None)
         self._attempt(now)
+
+    def _next_machine(self, leader: int | None) -> int:
+        if self._is_ending:
+            # Random choices could miss the repaired machines until the run's time is up. So could
+            # hints, because a partitioned learner keeps naming the last leader that it knew.
+            return (self._machine + 1) % self._machines
+        return self._rng.randrange(self._machines) if leader is None else leader
 
     def reply(self, now: Ns, reply: Reply) -> None:
         """Handle a response."""
@@ -217,7 +220,7 @@ class SimulatedClient:
             self._next(now)
         elif reply.attempt == request.attempt:
             leader = self._environment.machine_of(reply.leader) if reply.leader else None
-            self._machine = self._rng.randrange(self._machines) if leader is None else leader
+            self._machine = self._next_machine(leader)
             seq, attempt = request.seq, request.attempt
             self._environment.call(now + PAUSE, lambda at: self._retry(at, seq, attempt))
 

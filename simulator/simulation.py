@@ -12,8 +12,6 @@ import heapq
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from msgspec import structs
-
 from simulator.attackers import ATTACKERS_EVERY, Attackers
 from simulator.checkers.operations import Operation
 from simulator.clients import HistoryRecorder, SimulatedClient
@@ -357,7 +355,7 @@ class Simulation:
         count = self.plan.setting.clients
         probe = SimulatedClient(
             count,
-            structs.replace(self.plan.setting, client_timeout=FOREVER),
+            self.plan.setting,
             [Task(now + MS, count, "register", 0, 0, self._survivors[0].number)],
             stream(self.plan.seed, "probe"),
             self,
@@ -366,6 +364,7 @@ class Simulation:
         )
         self.clients.append(probe)
         probe.start()
+        self.call(now + 2 * MS, lambda _: probe.end())  # Its request is in flight by then.
         self.call(now + CHECK_EVERY, self._check_convergence)
 
     def _is_sealing(self) -> bool:
