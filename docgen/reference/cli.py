@@ -104,7 +104,7 @@ def option_table(options: Iterable[click.Option]) -> str:
 def synopsis(option: click.Option) -> str:
     """Return an option's names, and the placeholder for its value."""
     names = ", ".join((*option.opts, *option.secondary_opts))
-    if option.is_flag or option.count:
+    if option.is_flag:
         return names
     kind = option.type.name.removesuffix(" range")
     return f"{names} {option.metavar or _METAVARS.get(kind, kind.upper())}"

@@ -167,8 +167,6 @@ def _warn_of_repeats(context: click.Context, arguments: list[str]) -> None:
     """
     _, _, order = context.command.make_parser(context).parse_args(list(arguments))
     for option, count in Counter(order).items():
-        takes_one = isinstance(option, click.Option) and not (
-            option.multiple or option.count or option.is_flag
-        )
+        takes_one = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
         if takes_one and count > 1 and not isinstance(option.type, click.IntRange):
             warn(f"{option.opts[0]} is given {count} times, so only its last value is used.")

@@ -474,11 +474,11 @@ def fill(pipe: Path) -> None:
         os.close(writer)
 
 
-@pytest.mark.parametrize("flag", ["verbose", "quiet"])
-def test_file_sets_the_log_level(cli: Cli, tmp_path: Path, flag: str) -> None:
-    (file := tmp_path / "waypost.toml").write_text(f"{flag} = true")
+@pytest.mark.parametrize("quiet", ["true", "false"])
+def test_file_sets_the_log_level(cli: Cli, tmp_path: Path, quiet: str) -> None:
+    (file := tmp_path / "waypost.toml").write_text(f"quiet = {quiet}")
     with cli.serve("--config", str(file), "--data-dir", str(tmp_path / "data")) as node:
-        assert ("INFO" in node.stop().err.upper()) == (flag == "verbose")
+        assert ("INFO" in node.stop().err.upper()) == (quiet == "false")
 
 
 def test_log_lines_start_with_utc_time_and_level(cli: Cli) -> None:

@@ -52,8 +52,8 @@ def test_options_override_environment_overrides_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     more = (
-        'insecure = false\nlearner = true\nverbose = 2\nwithout = ["dns"]\nlimit = {watches = 7}\n'
-        'secret-file = "secret"\n[cluster]\nb = "10.0.0.2:8300"\n'
+        'insecure = false\nlearner = true\nverbose = true\nwithout = ["dns"]\n'
+        'limit = {watches = 7}\nsecret-file = "secret"\n[cluster]\nb = "10.0.0.2:8300"\n'
     )
     (file := tmp_path / "waypost.toml").write_text((DEPLOY / "waypost.toml").read_text() + more)
     monkeypatch.chdir(tmp_path)
@@ -76,7 +76,7 @@ def test_options_override_environment_overrides_file(
             "verbose",
             "without",
         )
-    ] == ["c", __file__, 8300, False, True, 2, {"dns"}]
+    ] == ["c", __file__, 8300, False, True, True, {"dns"}]
     assert (options["limits"].watches, options["members"]["b"]) == (7, "10.0.0.2:8300")
     file.write_text("data-dri = 1")
     with pytest.raises(click.BadParameter, match=r"Unknown option 'data-dri'.*data-dir"):
