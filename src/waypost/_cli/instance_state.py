@@ -17,7 +17,7 @@ from waypost._client.registry import core_of
 from waypost._protocol.commands import Deregister
 from waypost._protocol.wire import Inspect, ServiceSummary
 from waypost.errors import Rejected, UnknownInstance, UnknownService, WaypostError
-from waypost.model import InstanceKey
+from waypost.model import InstanceKey, is_pickable
 
 _NO_INCARNATION: Final = 2**53 - 1
 """An incarnation that no instance has, so that forgetting a crash cannot remove a new instance."""
@@ -216,6 +216,6 @@ async def _drain(
             "drain. If such a node is still running, the instance may get traffic for a short time."
         )
     with suppress(WaypostError):  # A failed lookup must not leave a host partly drained.
-        if not (await registry.resolve(name)).records:
-            warn(f"{name} has no usable instance left. Start another one, or undo the drain.")
+        if not any(map(is_pickable, (await registry.resolve(name)).records)):
+            warn(f"{name} has no healthy instance left. Start another one, or undo the drain.")
     return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK

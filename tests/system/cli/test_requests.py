@@ -201,7 +201,7 @@ def test_host_is_drained_and_returned(cli: Cli, server: str, registry: BlockingR
     assert cli.run("drain", "--host", "127.1.9.3", server=server).code == 1
     drained = cli.run("drain", "--host", "127.1.9.1", server=server)
     assert drained.code == 0
-    assert "vm-a has no usable instance left" in drained.err
+    assert "vm-a has no healthy instance left" in drained.err
     assert "vm-b" not in drained.err
     assert usable() == ["c"]
 
