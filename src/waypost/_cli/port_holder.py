@@ -77,8 +77,8 @@ def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -
                 continue
             if (other := options.setdefault(port, option)) != option:
                 return (
-                    f"Cannot listen on port {port} for both {other} and {option}, whether given "
-                    "or by default. Set one of these options to another port."
+                    f"Cannot listen on port {port} for both {other} and {option}. Set one of "
+                    "these options to another port."
                 )
             if _is_taken(host, port, by_udp=option == "--dns-port"):
                 return (

@@ -93,8 +93,8 @@ def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
     if shares.setdefault(version, 0) and version in rule.rejected:
         why = _why_share(version, shares[version], rule, fleet)
         warning = (
-            f"Version {version} was rejected, but gets calls. {why} "
-            f"Deploy another version, or accept this one with 'waypost rollout promote {service}'."
+            f"Version {version} was rejected, but gets calls. {why} Deploy another version, or "
+            f"accept this one with 'waypost rollout promote {service} {version}'."
         )
     return RolloutStatus(
         **asdict(rollout.plan),
