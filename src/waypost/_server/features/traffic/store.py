@@ -70,7 +70,7 @@ class Series:
 
     def __init__(self, owner: str, slot: int) -> None:
         self.owner = owner
-        """The identity that reported first, to whose share of the memory this series counts."""
+        """The identity to whose share of the memory this series counts."""
         self.last = slot
         """The latest slot with a report, which may still be open."""
         self.own: dict[TrafficSource, Sums] = {}
@@ -278,8 +278,8 @@ class TrafficStore:
                 oldest = min(versions, key=lambda each: versions[each].last)
                 if not self._is_idle(versions[oldest]):
                     return None
-                self._series.add(versions.pop(oldest).owner, -1)
-            if not self._take_series(identity):
+                identity = versions.pop(oldest).owner  # A replacement needs no further room.
+            elif not self._take_series(identity):
                 return None
             versions[version] = Series(identity, slot)
         series = versions[version]
@@ -313,10 +313,12 @@ class TrafficStore:
             yield
         self.unreported = unreported
 
+    def _has_expired(self, series: Series) -> bool:
+        is_crowded = self._series.room(series.owner) < _SPARE * self._series.held(series.owner)
+        return series.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS)
+
     def _expire(self, name: ServiceName, service: StoredService) -> None:
-        owner = service.total.owner
-        is_crowded = self._series.room(owner) < _SPARE * self._series.held(owner)
-        if service.total.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS):
+        if self._has_expired(service.total):
             del self.services[name]
             for series in (service.total, *service.versions.values()):
                 self._series.add(series.owner, -1)
@@ -324,7 +326,7 @@ class TrafficStore:
         for number in [each for each in service.recent if each < self.end - WINDOW_SLOTS]:
             del service.recent[number]
         for version, series in list(service.versions.items()):
-            if series.last < self.end - SLOTS:
+            if self._has_expired(series):
                 del service.versions[version]
                 self._series.add(series.owner, -1)
 
