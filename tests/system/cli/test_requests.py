@@ -1,10 +1,11 @@
 """Tests for the ``services``, ``status``, ``deregister`` and ``drain`` commands."""
 
 import asyncio
+import socket
 import threading
 
 from tests.support.processes import Cli
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._client.blocking import BlockingRegistry
 from waypost._client.connection import ClientOrigin, open_connection
 from waypost._protocol import wire
@@ -228,3 +229,19 @@ def test_version_without_a_share_is_resolved(
     for options in (), ("--one",):
         found = cli.run("resolve", "dark", "--version", "green", *options, server=server).out
         assert ("green" in found, "blue" in found) == (True, False)
+
+
+def test_drain_warns_if_only_suspects_remain(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # An open port delays the eviction.
+        place = "--host", "127.0.0.1", "--port", str(listener.getsockname()[1])
+        with cli.start("register", "doubted", *place, server=server) as provider:
+            poll_until(lambda: registry.resolve("doubted").records)
+            provider.kill()
+        poll_until(lambda: registry.resolve("doubted").records[0].suspect)
+        registry.register("doubted", id="a", host="127.1.9.4", port=1, ttl=0)
+
+        drained = cli.run("drain", "doubted", "a", server=server)
+
+    assert "doubted has no healthy instance left" in drained.err

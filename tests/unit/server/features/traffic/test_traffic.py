@@ -237,6 +237,21 @@ async def test_first_reporter_cannot_hide_a_crashed_canary(monkeypatch: pytest.M
     rollout.assert_called_once()
 
 
+async def test_idle_versions_of_a_shared_service_give_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "SERIES_MAX", 20)
+    harness = TrafficHarness()
+    await harness.wait(5)
+    for number in range(5):
+        harness.report(f"first-{number}", {"1": counts(5)}, f"s-{number}")
+    for number in range(5):
+        harness.report("shop", {"2": counts(5)}, f"s-{number}")
+    await harness.wait(60)
+    harness.report("shop", counts(5))
+    await harness.wait(20)
+
+    assert current_of(await harness.read()).requests == 5
+
+
 async def test_idle_series_give_way_to_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "SERIES_MAX", 20)
     harness = TrafficHarness()
