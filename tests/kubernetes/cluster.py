@@ -96,11 +96,17 @@ class Release:
         repository, _, tag = self.namespace.image.rpartition(":")
         # Several releases must fit on one small machine.
         small = [f"{each}resources.requests.cpu=20m" for each in ("", "agents.", "sync.", "jobs.")]
-        self.namespace.run(
+        command = (
             f"helm upgrade waypost '{ROOT}/deploy/helm' --install --reuse-values "
             f"--set=image.repository={repository},image.tag={tag},antiAffinity=false "
             f"--set={','.join(small)},{values} --timeout={TIMEOUT_S}s {'--wait' if waits else ''}"
         )
+        try:
+            self.namespace.run(command)
+        except AssertionError as error:
+            # pytest does not show the output of the teardown if a fixture fails.
+            error.add_note(self.namespace.describe())
+            raise
 
     def pods(self, component: str) -> dict[str, Any]:
         return self.namespace.pods(f"app.kubernetes.io/component={component}")
