@@ -92,6 +92,8 @@ def rows(text: str) -> list[list[str]]:
 def type_name(kind: inspect.Type) -> str:
     """Format a type as the page does."""
     match kind:
+        case inspect.Metadata():
+            return type_name(kind.type)
         case inspect.StrType() | inspect.LiteralType():
             return "str"
         case inspect.IntType():
