@@ -25,7 +25,7 @@ class RolloutRequest(msgspec.Struct, frozen=True, array_like=True):
     service: ServiceName
     action: RolloutAction
     version: str = ""
-    """The version to start or to promote. "promote" defaults to that of the latest rollout."""
+    """The version to act on. Except for "start", it defaults to that of the latest rollout."""
     plan: RolloutPlan = RolloutPlan()
     omitted: tuple[str, ...] = ()
     """The fields of ``plan`` whose values come from the service's declaration instead."""

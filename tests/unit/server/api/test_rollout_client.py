@@ -49,6 +49,17 @@ async def test_promote_accepts_a_version(
     assert (status.version, status.state, status.label) == (version, "completed", "promoted")
 
 
+@pytest.mark.parametrize("action", ["pause", "resume", "abort"])
+async def test_action_for_another_version_is_rejected(
+    server: LocalServer, registry: waypost.Registry, action: str
+) -> None:
+    await registry.start_rollout("a", "3")
+
+    for version, status in (("2", 409), ("3", 200)):
+        body = {"action": action, "version": version}
+        await server.request("/api/v1/rollouts/a", status, method="POST", json=body)
+
+
 async def test_wait_does_not_return_the_result_of_a_later_rollout(
     registry: waypost.Registry,
 ) -> None:

@@ -31,7 +31,7 @@ class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     action: Literal["pause", "resume", "abort", "promote"]
     version: Text = ""
-    """For "promote", another version to accept, even one that has not started."""
+    """The version of the latest rollout. "promote" accepts any, even one that has not started."""
 
 
 async def list_rollouts(call: Call) -> Response:

@@ -178,6 +178,10 @@ class RolloutOperations:
             rule = started(rule, request.version, plan, origin, now_ms)
         if (rollout := rule.rollout) is None:
             raise _unknown(request.service)
+        if request.version not in ("", rollout.version):
+            raise Rejected(
+                f"The latest rollout is of version {rollout.version}. Check the version."
+            )
         match request.action, rollout.state:
             case ("pause", "paused") | ("resume", "running") | ("promote", "completed"):
                 return rule
