@@ -207,8 +207,8 @@ async def test_used_session_can_be_copied_with_its_retries() -> None:
 
 
 async def test_mocks_see_the_name_and_leave_the_patch() -> None:
-    # The environment of 'make test-floors' lacks these libraries.
-    responses, respx = map(pytest.importorskip, ("responses", "respx"))
+    # 'make test-floors' runs the other tests of this module without these libraries.
+    responses, respx = map(import_module, ("responses", "respx"))
 
     def call() -> list[str]:
         return [library.get(URL, verify=False).text[:4] for library in (requests, httpx)]
