@@ -70,7 +70,7 @@ class Series:
 
     def __init__(self, owner: str, slot: int) -> None:
         self.owner = owner
-        """The identity to whose share of the memory this series counts."""
+        """The identity whose quota of series includes this one."""
         self.last = slot
         """The latest slot with a report, which may still be open."""
         self.own: dict[TrafficSource, Sums] = {}
@@ -270,7 +270,7 @@ class TrafficStore:
         return service
 
     def _version(
-        self, service: StoredService, version: str, identity: str, slot: int
+        self, service: StoredService, version: str, owner: str, slot: int
     ) -> Series | None:
         versions = service.versions
         if version not in versions:
@@ -278,10 +278,10 @@ class TrafficStore:
                 oldest = min(versions, key=lambda each: versions[each].last)
                 if not self._is_idle(versions[oldest]):
                     return None
-                identity = versions.pop(oldest).owner  # A replacement needs no further room.
-            elif not self._take_series(identity):
+                owner = versions.pop(oldest).owner  # A replacement needs no further room.
+            elif not self._take_series(owner):
                 return None
-            versions[version] = Series(identity, slot)
+            versions[version] = Series(owner, slot)
         series = versions[version]
         series.last = max(series.last, slot)
         return series
