@@ -44,7 +44,7 @@ SERIES_MAX: Final = 20_000
 A single tenant can have half of them.
 """
 _SPARE: Final = 0.1
-"""The room per series below which an owner's idle services expire early, so that new ones fit."""
+"""The room per series below which an owner's idle series expire early, so that new ones fit."""
 VERSIONS_MAX: Final = 16
 """The maximum number of versions per service, which allows a deployment every four minutes."""
 ROWS_MAX: Final = 20_000
@@ -318,17 +318,15 @@ class TrafficStore:
         return series.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS)
 
     def _expire(self, name: ServiceName, service: StoredService) -> None:
-        if self._has_expired(service.total):
-            del self.services[name]
-            for series in (service.total, *service.versions.values()):
-                self._series.add(series.owner, -1)
-            return
         for number in [each for each in service.recent if each < self.end - WINDOW_SLOTS]:
             del service.recent[number]
         for version, series in list(service.versions.items()):
             if self._has_expired(series):
                 del service.versions[version]
                 self._series.add(series.owner, -1)
+        if not service.versions and self._has_expired(service.total):
+            del self.services[name]
+            self._series.add(service.total.owner, -1)
 
     def window(self, name: ServiceName) -> Window | None:
         """Return the slots behind a service's current figures, or None if there is no traffic."""

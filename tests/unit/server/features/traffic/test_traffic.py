@@ -237,6 +237,19 @@ async def test_first_reporter_cannot_hide_a_crashed_canary(monkeypatch: pytest.M
     rollout.assert_called_once()
 
 
+async def test_first_reporter_cannot_expire_others_series(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store, "SERIES_MAX", 20)
+    harness = TrafficHarness()
+    await harness.wait(5)
+    for service in ("orders", *(f"s-{number}" for number in range(20))):
+        harness.report("greedy", counts(5), service)
+    harness.report("shop", {"2": counts(5)})
+
+    await harness.wait(120)
+
+    assert list(harness.traffic.store.services["orders"].versions) == ["2"]
+
+
 async def test_idle_versions_of_a_shared_service_give_way(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "SERIES_MAX", 20)
     harness = TrafficHarness()
