@@ -50,7 +50,10 @@ def operate_split_and_rollout(page: Page) -> None:
     expect(split.get_by_role("button")).to_have_count(0)
     assert faults_of(page) == []
     for action, state in (("Pause", "paused"), ("Resume", "running"), ("Abort", "aborted")):
-        act(page, action)
+        with page.expect_request(lambda request: request.method == "POST") as sent:
+            act(page, action)
+        # Another rollout could start while the dialog is open.
+        assert sent.value.post_data_json == {"action": action.lower(), "version": "2.16"}
         expect(rollout.locator(".badge")).to_have_text(state)
 
     act(page, "Start rollout", {"New version": "2.15", "Steps": "30, 50"})

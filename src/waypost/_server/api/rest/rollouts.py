@@ -31,7 +31,7 @@ class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     action: Literal["pause", "resume", "abort", "promote"]
     version: Text = ""
-    """The version of the latest rollout. "promote" accepts any, even one that has not started."""
+    """If set, it must be the latest rollout's version. Only "promote" can name another one."""
 
 
 async def list_rollouts(call: Call) -> Response:

@@ -225,7 +225,9 @@ function controls(service, { state, version, on_failure }) {
   if (!may.operate(service) || !isActive({ state })) return null;
   const action = (name, label, effect) =>
     button(label, () =>
-      confirm(label, `${service} ${version}`, effect, () => send("POST", pathOf(service, "rollouts"), { action: name })),
+      confirm(label, `${service} ${version}`, effect, () =>
+        send("POST", pathOf(service, "rollouts"), { action: name, version }),
+      ),
     );
   const resumes = t("The rollout holds its current step again.", "发布将重新保持当前步骤。");
   const pauses = [
