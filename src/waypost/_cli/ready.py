@@ -2,6 +2,7 @@
 
 import time
 from contextlib import aclosing, suppress
+from shlex import quote
 from typing import Final
 
 import click
@@ -81,5 +82,5 @@ async def _show(registry: "waypost.Registry", request: ReadyRequest, state: Read
                 result = state_text(rollout.state, rollout.label)
                 why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
     if state in ("unhealthy", "canary", "rejected"):
-        why += f" See 'waypost describe {request.service}'."
+        why += f" See 'waypost describe {quote(request.service)}'."
     output.print_result(ReadyStatus(state, why), why)

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import aclosing
+from shlex import quote
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -277,7 +278,8 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
                     display.update(current)
         except asyncio.CancelledError:
             display.warn(
-                f"The rollout continues. Use 'waypost rollout abort {current.service}' to end it."
+                "The rollout continues. "
+                f"Use 'waypost rollout abort {quote(current.service)}' to end it."
             )
             raise
         finally:
@@ -301,7 +303,7 @@ def _reason(current: RolloutStatus) -> str:
     if current.decided_by:
         parts.append(f"Decided by: {', '.join(current.decided_by)}.")
     if current.state == "paused":
-        parts.append(f"To continue, run 'waypost rollout resume {current.service}'.")
+        parts.append(f"To continue, run 'waypost rollout resume {quote(current.service)}'.")
     return " ".join(parts)
 
 

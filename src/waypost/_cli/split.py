@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
+from shlex import quote
 from typing import Any
 
 import click
@@ -100,7 +101,10 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
     if not output.is_for_people():
         output.print_json(msgspec.structs.asdict(shown) | {"healthy": healthy})
     elif not splits:
-        echo(f"{name} has no split. Run 'waypost describe {name}' to see which versions get calls.")
+        echo(
+            f"{name} has no split. "
+            f"Run 'waypost describe {quote(name)}' to see which versions get calls."
+        )
     else:
         rows = (
             (version or "(none)", f"{shown.shares.get(version, 0):g}%", str(healthy[version]))

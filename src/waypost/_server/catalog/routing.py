@@ -7,6 +7,7 @@ Invariant: A service with automatic rollouts has a rule, which remembers its ver
 """
 
 from collections import Counter
+from shlex import quote
 from typing import Final
 
 from msgspec.structs import replace
@@ -47,7 +48,7 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
         return Refused(
             Rejected.code,
             f"Version {rollout.version} of {service!r} is being rolled out. Wait for the verdict, "
-            f"or run 'waypost rollout abort {service}' or 'waypost rollout promote {service}'.",
+            f"promote the version, or run 'waypost rollout abort {quote(service)}'.",
         )
     if command.rule is None and rule == before:
         return 0

@@ -60,6 +60,16 @@ async def test_action_for_another_version_is_rejected(
         await server.request("/api/v1/rollouts/a", status, method="POST", json=body)
 
 
+async def test_suggested_command_quotes_its_arguments(registry: waypost.Registry) -> None:
+    await registry.start_rollout("my shop", "2 beta")
+    await registry.abort_rollout("my shop")
+    await registry.register("my shop", host="127.1.0.2", port=9, version="2 beta", ttl=0)
+
+    status = await registry.abort_rollout("my shop")
+
+    assert "promote 'my shop' '2 beta'" in status.warning
+
+
 async def test_wait_does_not_return_the_result_of_a_later_rollout(
     registry: waypost.Registry,
 ) -> None:

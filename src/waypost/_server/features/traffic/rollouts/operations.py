@@ -5,6 +5,7 @@ A client may retry any action. Starting a rollout again has no effect while it i
 
 import re
 from collections.abc import Callable
+from shlex import quote
 from typing import Final
 
 from msgspec.structs import asdict, replace
@@ -134,7 +135,7 @@ class RolloutOperations:
         ):
             raise Rejected(
                 f"Version {canary} is being rolled out, and version {version} has not started "
-                f"since. First run 'waypost rollout abort {service}', or promote the canary."
+                f"since. First run 'waypost rollout abort {quote(service)}', or promote the canary."
             )
         await self._update(service, end_other)
         await self._update(service, start)

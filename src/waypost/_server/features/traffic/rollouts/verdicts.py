@@ -1,6 +1,7 @@
 """Describe the state and the decisions of a rollout to people."""
 
 from math import ceil
+from shlex import quote
 
 from msgspec.structs import asdict
 
@@ -94,7 +95,7 @@ def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
         why = _why_share(version, shares[version], rule, fleet)
         warning = (
             f"Version {version} was rejected, but gets calls. {why} Deploy another version, or "
-            f"accept this one with 'waypost rollout promote {service} {version}'."
+            f"accept this one with 'waypost rollout promote {quote(service)} {quote(version)}'."
         )
     return RolloutStatus(
         **asdict(rollout.plan),
