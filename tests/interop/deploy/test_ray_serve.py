@@ -113,7 +113,7 @@ async def main(place: Path) -> None:
         assert "is registered at" not in output
 
         await run(fleet, python, "-c", "from ray import serve; serve.delete('default')")
-        await wait_until(lambda: not fleet.records, timeout_s=RAY_TIMEOUT_S)
+        await wait_until(lambda: not fleet.records)
 
 
 if __name__ == "__main__":

@@ -192,6 +192,24 @@ async def test_replaced_worker_stays_ready_after_a_rejection_and_in_an_outage(
         assert not is_ready()
 
 
+async def test_last_replica_deregisters_before_it_has_taken_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Ray Serve 2.61 stops the replicas of a deleted application within milliseconds."""
+    workers, others_serve = SoleWorker(), iter([True, False, False])
+    monkeypatch.setattr(workers, "others_serve", lambda: next(others_serve))
+    monkeypatch.setattr(server_registration, "join_workers", lambda *_, **__: workers)
+    async with running_server() as node:
+        async with server(node.native_address):
+            await wait_until(is_ready, "the first replica is ready")
+        monkeypatch.setattr(workers, "become_registrar", lambda: last._stopping.is_set)
+        async with server(node.native_address) as last:
+            await has_looked(last)
+            assert node.node.catalog.service("orders")
+
+        assert not node.node.catalog.service("orders")
+
+
 @pytest.mark.parametrize(("grant", "lane"), [("register", None), ("lanes", "fix")])
 async def test_grant_to_register_is_enough(
     secured: LocalServer, grant: str, lane: str | None

@@ -564,17 +564,17 @@ class ServerRegistration:
             return True
         # The server may only be restarting this worker, as gunicorn does after max_requests. Keep
         # the instance registered for the replacement worker.
-        if not self._drains:
-            if workers.is_shared and supervisor_id() is not None:
-                return True
-            workers.note(None)
-            return False
-        # The worker that holds the registration drains the instance. The other workers wait here
-        # until it has finished.
+        if not self._drains and workers.is_shared and supervisor_id() is not None:
+            return True
+        # The worker that holds the registration ends it. The other workers wait here until it has
+        # finished, or take over if it has already resigned.
         longest_s = self._drain_s + self._linger_s + RESPONSE_TIMEOUT_S
-        if _comes_true(workers.become_registrar, longest_s) and workers.read() is not None:
+        if not _comes_true(workers.become_registrar, longest_s) or workers.read() is None:
+            return False
+        if self._registration is None:
             self._keep_registered(registry, found, workers)
-            workers.note(None)
+        workers.note(None)
+        if self._drains:
             ends_s = monotonic() + self._drain_s + self._linger_s
             is_last_instance = client_loop_of(registry).wait(self._drain(registry))
             if self._always_lingers or not is_last_instance:
