@@ -125,7 +125,7 @@ async def test_write_in_the_name_of_a_job_counts_toward_its_sender(server: Local
     assert nomad.usage is not None
     server.registry.connection_tracker._ledger.clock = lambda: 0
     nomad.usage.begin_write(100, 0)
-    senders = job, nomad.acting_as(job.identity)
+    senders = job, nomad.acting_as(lambda _: job.identity)
 
     kinds = await kinds_of([register(server, who, "job", n) for n, who in enumerate(senders)])
 

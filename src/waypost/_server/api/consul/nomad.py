@@ -22,7 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import Grants, covers
+from waypost._protocol.identities import Grants, Identity, covers
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.api.consul.catalog_view import may_change
 from waypost._server.api.consul.names import qualified_id, service_id_of, shown_name
@@ -109,7 +109,11 @@ def cleaning_up(
     if not is_nomad_of(node):
         raise denied(principal.identity, f"remove Nomad's services on {node!r} (--nomad)")
     grants = Grants(operate=(record.instance.service,))
-    return using_principal(principal.acting_as(replace(principal.identity, grants=grants)))
+
+    def role(own: Identity) -> Identity:
+        return replace(own, grants=grants) if covers(own.grants.nomad, node) else own
+
+    return using_principal(principal.acting_as(role))
 
 
 def restoring(
@@ -117,10 +121,14 @@ def restoring(
 ) -> AbstractContextManager[None]:
     """Return a context in which a ``nomad`` grant permits writing as the job of an instance."""
     principal, service_id = PRINCIPAL.get(), service_id_of(instance)
-    if principal is None or not (is_nomad_of(node) and service_id.startswith(_SERVICE_PREFIX)):
+    if principal is None or not service_id.startswith(_SERVICE_PREFIX):
         return nullcontext()
     name = features.former_owners.owner_of((instance.service, qualified_id(service_id, node)))
-    job = features.registry.node.catalog.identities.by_name.get(name)
-    if job is None or not job.credentials or job.grants.admin:
-        return nullcontext()
-    return using_principal(principal.acting_as(job))
+
+    def role(own: Identity) -> Identity:
+        job = features.registry.node.catalog.identities.by_name.get(name)
+        if job is None or not job.credentials or job.grants.admin:
+            return own
+        return job if covers(own.grants.nomad, node) else own
+
+    return using_principal(principal.acting_as(role))

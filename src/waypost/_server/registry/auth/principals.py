@@ -9,7 +9,7 @@ again here, and it is retried.
 """
 
 import copy
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
@@ -110,6 +110,7 @@ class Principal:
         "_acts_for",
         "_allowed",
         "_name",
+        "_role",
         "_writes",
         "address",
         "identity",
@@ -127,6 +128,7 @@ class Principal:
         self._writes = writes
         self.sha256 = sha256
         self._name = name
+        self._role: Callable[[Identity], Identity] | None = None
         self.identity: Identity
         self.protocol = self.address = ""
         """The client's protocol and host, which are recorded in the audit log."""
@@ -166,10 +168,15 @@ class Principal:
             return covers_namespace(grants.operate, grants.namespace)
         return may_inspect(self.identity, service)
 
-    def acting_as(self, identity: Identity) -> "Principal":
-        """Return a copy that writes with another name or other grants, until it is refreshed."""
+    def acting_as(self, role: Callable[[Identity], Identity]) -> "Principal":
+        """Return a copy that writes with another name or other grants.
+
+        ``role`` receives the token's own identity and returns the one to use. Each refresh calls it
+        again, so that a retried write is authorized in the same way as its first attempt.
+        """
         other = copy.copy(self)
-        other.identity, other._acts_for, other._allowed = identity, None, set()
+        other._role, other.identity = role, role(self.identity)
+        other._acts_for, other._allowed = None, set()
         return other
 
     def refresh(self) -> None:
@@ -181,7 +188,8 @@ class Principal:
             if owner := table.by_expired_hash.get(self.sha256):
                 raise IdentityExpired(owner)
             raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else MISSING_TOKEN)
-        self.identity, self.is_limited = identity, self._writes.catalog.mode != "open"
+        self.identity = identity if self._role is None else self._role(identity)
+        self.is_limited = self._writes.catalog.mode != "open"
         self._acts_for = None
         self._allowed.clear()
 

@@ -13,6 +13,7 @@ from tests.support.nodes import running_server, secured_config
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, log_in, signed
+from waypost._server.api.consul.call import Call
 from waypost._server.app import Server
 from waypost._server.features.access import former_owners
 from waypost.errors import Invalid
@@ -81,6 +82,35 @@ async def test_nomad_restores_a_service_in_the_name_of_its_job(client: Client) -
     assert await client.put("nomad", "check/register", check) == 200
 
     assert (await administer(client.node, "revoke", "web")).outcome == 1
+
+
+@pytest.mark.parametrize(
+    ("path", "change", "identity", "status"),
+    [
+        ("service/register", "rotate", "web", 200),
+        ("service/register", "revoke", "web", 403),
+        (f"service/deregister/{WEB}", "rotate", "nomad", 200),
+    ],
+)
+async def test_retried_write_is_authorized_like_its_first_attempt(
+    client: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    path: str,
+    change: Any,
+    identity: str,
+    status: int,
+) -> None:
+    """With Nomad 1.11.3, one allocation's logout can change the identity while another restarts."""
+    await client.register("web")
+    write = Call.write
+
+    async def write_after_change(call: Call, *arguments: Any, **options: Any) -> int:
+        await administer(client.node, change, identity, sha256=bytes(32), ms=60_000)
+        return await write(call, *arguments, **options)
+
+    monkeypatch.setattr(Call, "write", write_after_change)
+
+    assert await client.put("nomad", path, RESTORED) == status
 
 
 async def test_nomad_restores_nothing_that_the_job_did_not_register(client: Client) -> None:
