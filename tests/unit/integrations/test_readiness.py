@@ -192,7 +192,7 @@ async def test_replaced_worker_stays_ready_after_a_rejection_and_in_an_outage(
         assert not is_ready()
 
 
-async def test_last_replica_deregisters_before_it_has_taken_over(
+async def test_replica_that_stops_during_a_handover_deregisters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Ray Serve 2.61 stops the replicas of a deleted application within milliseconds."""

@@ -549,9 +549,9 @@ class ServerRegistration:
     def _leave(self, registry: Registry, found: Listening, workers: SoleWorker) -> bool:
         """Handle the shutdown of this worker.
 
-        If all workers are stopping, drain the instance. Otherwise, hand the registration over to
-        the remaining workers. Return True if the instance must stay registered so that another
-        worker can take it over.
+        If all workers are stopping, end the registration, after a drain if one was requested.
+        Otherwise, hand the registration over to the remaining workers. Return True if the instance
+        must stay registered so that another worker can take it over.
         """
         is_last = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S * self._drains)
         if not is_last:
@@ -566,8 +566,8 @@ class ServerRegistration:
         # the instance registered for the replacement worker.
         if not self._drains and workers.is_shared and supervisor_id() is not None:
             return True
-        # The worker that holds the registration ends it. The other workers wait here until it has
-        # finished, or take over if it has already resigned.
+        # The registrar ends the registration. The other workers wait for the registrar, or take
+        # over if it has resigned.
         longest_s = self._drain_s + self._linger_s + RESPONSE_TIMEOUT_S
         if not _comes_true(workers.become_registrar, longest_s) or workers.read() is None:
             return False

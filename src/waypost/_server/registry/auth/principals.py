@@ -171,8 +171,8 @@ class Principal:
     def acting_as(self, role: Callable[[Identity], Identity]) -> "Principal":
         """Return a copy that writes with another name or other grants.
 
-        ``role`` receives the token's own identity and returns the one to use. Each refresh calls it
-        again, so that a retried write is authorized in the same way as its first attempt.
+        ``role`` receives the token's own identity and returns the one to use. Each refresh calls
+        ``role`` again, so that a retried write is authorized in the same way as its first attempt.
         """
         other = copy.copy(self)
         other._role, other.identity = role, role(self.identity)

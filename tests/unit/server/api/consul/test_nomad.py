@@ -13,9 +13,18 @@ from tests.support.nodes import running_server, secured_config
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, log_in, signed
+from waypost._protocol.commands import PutIdentity
+from waypost._protocol.identities import Grants
 from waypost._server.api.consul.call import Call
+from waypost._server.api.consul.nomad import cleaning_up, restoring
 from waypost._server.app import Server
 from waypost._server.features.access import former_owners
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    OperatorPrincipal,
+    principal_of,
+    using_principal,
+)
 from waypost.errors import Invalid
 
 WEB = "_nomad-task-1-group-web-web-http"
@@ -111,6 +120,33 @@ async def test_retried_write_is_authorized_like_its_first_attempt(
     monkeypatch.setattr(Call, "write", write_after_change)
 
     assert await client.put("nomad", path, RESTORED) == status
+
+
+@pytest.mark.parametrize("restores", [True, False])
+async def test_role_ends_with_the_nomad_grant(client: Client, restores: bool) -> None:
+    await client.register("web")
+    node, features = client.node.node, client.node.features
+    (record,) = (node.catalog.service("web") or {}).values()
+    own = principal_of(node, client.tokens["nomad"])
+    assert own is not None
+    view = client.node.registry.view(own)
+    with (
+        using_principal(own),
+        (
+            restoring(features, "m1", record.instance)
+            if restores
+            else cleaning_up(view.catalog, "m1", record)
+        ),
+    ):
+        acting = PRINCIPAL.get()
+    assert acting is not None
+    assert acting is not own
+    with using_principal(OperatorPrincipal(node.writes)):
+        await client.node.registry.write([PutIdentity("nomad", Grants(), b"", replaces=True)])
+
+    acting.refresh()
+
+    assert acting.identity == node.catalog.identities.by_name["nomad"]
 
 
 async def test_nomad_restores_nothing_that_the_job_did_not_register(client: Client) -> None:
