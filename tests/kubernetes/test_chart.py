@@ -57,7 +57,13 @@ def readiness(release: Release) -> list[bool]:
 
 
 def restart_nodes(release: Release) -> None:
-    release.namespace.run("kubectl delete pods -l app.kubernetes.io/component=node")
+    def uids() -> set[str]:
+        return {pod["metadata"]["uid"] for pod in release.pods("node").values()}
+
+    before = uids()
+    # Unlike kubectl's own wait, this one has a timeout and reads the current state each time.
+    release.namespace.run("kubectl delete pods -l app.kubernetes.io/component=node --wait=false")
+    wait(lambda: before.isdisjoint(uids()))
 
 
 def wait_for_members(release: Release, count: int) -> None:
