@@ -34,7 +34,9 @@ def create():
     app.get("/items/1")(lambda: {"name": "coffee"})
     return waypost.asgi.registered(app, "orders", port=8000)
 
-@serve.deployment(num_replicas=2)
+# By default, Ray 2.61 stops the last old replica 2 s after the first new one has started. On a busy
+# machine, the new replica's probe can take longer, and the instance is then registered again.
+@serve.deployment(num_replicas=2, graceful_shutdown_wait_loop_s=15)
 @serve.ingress(create)
 class Orders:
     pass
@@ -98,13 +100,13 @@ async def main(place: Path) -> None:
         )
         assert ray.poll() is None
 
-        output = await run(fleet, *serve, "serve_ray:orders")
+        output = await run(fleet, *serve, "factory:orders")
         await wait_until(lambda: fleet.serving == [8000], timeout_s=RAY_TIMEOUT_S)
-        assert await item(fleet) == "tea"
+        assert await item(fleet) == "coffee"
         before = [each.instance for each in fleet.records]
 
-        output += await run(fleet, *serve, "factory:orders")
-        assert await item(fleet) == "coffee"
+        output += await run(fleet, *serve, "serve_ray:orders")
+        assert await item(fleet) == "tea"
         assert [each.instance for each in fleet.records] == before
         logs = fleet.folder.glob("ray/session_latest/logs/worker-*.err")
         output += "".join(path.read_text() for path in logs)
