@@ -57,13 +57,10 @@ def readiness(release: Release) -> list[bool]:
 
 
 def restart_nodes(release: Release) -> None:
-    def uids() -> set[str]:
-        return {pod["metadata"]["uid"] for pod in release.pods("node").values()}
-
-    before = uids()
+    before = node_uids(release)
     # Unlike kubectl's own wait, this one has a timeout and reads the current state each time.
     release.namespace.run("kubectl delete pods -l app.kubernetes.io/component=node --wait=false")
-    wait(lambda: before.isdisjoint(uids()))
+    wait(lambda: before.isdisjoint(node_uids(release)))
 
 
 def wait_for_members(release: Release, count: int) -> None:

@@ -11,6 +11,8 @@ from typing import Final
 from tests.interop.consul.apps.machines import Machine, waypost_agents
 from tests.support.waiting import poll_until
 
+BOOT_TIMEOUT_S: Final = 240
+"""Three Erlang nodes need over a minute to boot on a busy machine."""
 GRANTS: Final = "--register rabbitmq --keys rabbitmq/"
 # `localhost` is the default, but the plugin discovers no peers unless one of its options is set.
 CONFIG: Final = """
@@ -46,7 +48,10 @@ def run(machines: list[Machine]) -> None:
     # The nodes start at the same time, so only the startup lock keeps them in one cluster.
     for machine in machines:
         start(machine)
-    poll_until(lambda: all("Server startup complete" in each.log("rabbitmq") for each in machines))
+    poll_until(
+        lambda: all("Server startup complete" in each.log("rabbitmq") for each in machines),
+        timeout_s=BOOT_TIMEOUT_S,
+    )
     status = json.loads(first.run(f"{PROGRAMS}/rabbitmqctl cluster_status --formatter json"))
     members = sorted(status["running_nodes"])
     assert members == [f"rabbit@{each.name}" for each in machines], members
