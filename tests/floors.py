@@ -91,7 +91,10 @@ STAGES = (
             "tests/unit/server/pki",
         ),
         # The first case expects the wording of a newer click, and the others need more libraries.
-        keywords="not dedline and not hook_admits_only_own_hosts and not mocks_see_the_name",
+        keywords=(
+            "not (dedline or hook_admits_only_own_hosts or mocks_see_the_name or respx_matches"
+            " or responses_matches or cassette_replays or calls_by_name_on_trio)"
+        ),
         sync_backend="zookeeper",
         workers=4,
     ),

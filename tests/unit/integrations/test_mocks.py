@@ -1,5 +1,9 @@
-"""Tests that mocks, cassettes and hooks see the URL that the application has called."""
+"""Tests that mocks, cassettes and hooks see the URL that the application has called.
 
+Each test imports its mock library itself, because 'make test-floors' does not install them.
+"""
+
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +21,14 @@ URL = "http://orders/items"
 @pytest.mark.parametrize("url", [URL, "https://orders/items"])
 @pytest.mark.parametrize("name", ["httpx", "httpx async"])
 async def test_respx_matches_the_name(name: str, url: str) -> None:
-    with pytest.importorskip("respx").mock() as mock:
+    with import_module("respx").mock() as mock:
         mock.get(url).respond(201, text="mocked")
         async with replicas(count=0, dead=1) as servers, caller(name, servers.balancer()) as call:
             assert await call("GET", url) == (201, "mocked")
 
 
 async def test_responses_matches_the_name_and_timeout() -> None:
-    responses = pytest.importorskip("responses")
+    responses = import_module("responses")
     has_timeout = responses.matchers.request_kwargs_matcher({"timeout": TIMEOUT_S})
     async with replicas(count=0, dead=1) as servers, caller("requests", servers.balancer()) as call:
         with responses.RequestsMock() as mock:
@@ -34,7 +38,7 @@ async def test_responses_matches_the_name_and_timeout() -> None:
 
 @pytest.mark.parametrize("name", CALLERS)
 async def test_cassette_replays_with_another_instance(name: str, tmp_path: Path) -> None:
-    vcr = pytest.importorskip("vcr")
+    vcr = import_module("vcr")
     async with replicas("chunks", count=1) as real, replicas(count=0, dead=1) as dead:
         for servers, mode in (real, "once"), (dead, "none"):
             with vcr.use_cassette(tmp_path / "tape.yaml", record_mode=mode) as cassette:

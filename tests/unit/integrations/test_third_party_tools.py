@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Iterator
+from importlib import import_module
 from typing import Any
 
 import grpc
@@ -121,7 +122,7 @@ async def test_hooks_of_an_adapter_subclass_apply_to_services() -> None:
 
 @pytest.mark.parametrize("name", ["httpx", "httpx2"])
 async def test_httpx_calls_by_name_on_trio(name: str) -> None:
-    trio, library = pytest.importorskip("trio"), pytest.importorskip(name)
+    trio, library = import_module("trio"), import_module(name)
 
     async def get(balancer: waypost.Balancer) -> int:
         transport = getattr(waypost, name).AsyncTransport(balancer)
