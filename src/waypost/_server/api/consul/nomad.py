@@ -16,6 +16,7 @@ The grant covers the services on one machine whose ids have Nomad's prefix, and 
   ids of all services that the rule's identities own.
 """
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
@@ -29,7 +30,12 @@ from waypost._server.api.consul.names import qualified_id, service_id_of, shown_
 from waypost._server.catalog.permissions import denied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
-from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants, using_principal
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    Principal,
+    identity_grants,
+    using_principal,
+)
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
@@ -109,11 +115,7 @@ def cleaning_up(
     if not is_nomad_of(node):
         raise denied(principal.identity, f"remove Nomad's services on {node!r} (--nomad)")
     grants = Grants(operate=(record.instance.service,))
-
-    def role(own: Identity) -> Identity:
-        return replace(own, grants=grants) if covers(own.grants.nomad, node) else own
-
-    return using_principal(principal.acting_as(role))
+    return _in_role(principal, node, lambda own: replace(own, grants=grants))
 
 
 def restoring(
@@ -127,8 +129,15 @@ def restoring(
 
     def role(own: Identity) -> Identity:
         job = features.registry.node.catalog.identities.by_name.get(name)
-        if job is None or not job.credentials or job.grants.admin:
-            return own
-        return job if covers(own.grants.nomad, node) else own
+        return own if job is None or not job.credentials or job.grants.admin else job
 
-    return using_principal(principal.acting_as(role))
+    return _in_role(principal, node, role)
+
+
+def _in_role(
+    principal: Principal, node: NodeName, role: Callable[[Identity], Identity]
+) -> AbstractContextManager[None]:
+    """Return a context in which a principal has a role while its ``nomad`` grant covers a node."""
+    return using_principal(
+        principal.acting_as(lambda own: role(own) if covers(own.grants.nomad, node) else own)
+    )

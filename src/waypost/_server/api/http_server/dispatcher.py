@@ -274,7 +274,7 @@ class ApiDispatcher:
         if filtered is None:
             if len(self._filtered) >= SEEN_MAX:
                 self._filtered.clear()
-            reader = principal.acting_as(lambda own: own)
+            reader = principal.copy()
             filtered = self._filtered[key] = api.filtered_for(self._registry.view(reader)), reader
         return filtered
 

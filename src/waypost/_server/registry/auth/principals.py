@@ -168,15 +168,20 @@ class Principal:
             return covers_namespace(grants.operate, grants.namespace)
         return may_inspect(self.identity, service)
 
+    def copy(self) -> "Principal":
+        """Return a copy whose identity can change independently."""
+        other = copy.copy(self)
+        other._acts_for, other._allowed = None, set()
+        return other
+
     def acting_as(self, role: Callable[[Identity], Identity]) -> "Principal":
         """Return a copy that writes with another name or other grants.
 
         ``role`` receives the token's own identity and returns the one to use. Each refresh calls
         ``role`` again, so that a retried write is authorized in the same way as its first attempt.
         """
-        other = copy.copy(self)
+        other = self.copy()
         other._role, other.identity = role, role(self.identity)
-        other._acts_for, other._allowed = None, set()
         return other
 
     def refresh(self) -> None:
