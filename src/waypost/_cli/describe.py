@@ -95,7 +95,7 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
             "name with 'waypost list services'."
         )
     if output.is_for_people():
-        _print(registry, shown)
+        _print(shown)
     else:
         output.print_json(_as_json(shown))
     return exits.OK
@@ -165,14 +165,14 @@ def _as_json(shown: _Description) -> dict[str, object]:
     }
 
 
-def _print(registry: "waypost.Registry", shown: _Description) -> None:
+def _print(shown: _Description) -> None:
     details, health = shown.details, shown.details.health
     output.print_line(styled(health.service, "bold"), output.state_text(health.state), health.why)
     facts: dict[str, Sequence[str | Text]] = {
         "Declared": [_declaration_text(details.declared)],
         "Lanes": [_lane_text(lane, records) for lane, records in shown.lanes.items()] or ["none"],
         "Checks": _check_lines(shown.checks),
-        "Overrides": [override_text(registry, each) for each in shown.overrides],
+        "Overrides": [override_text(each) for each in shown.overrides],
         "Versions": list(map(_version_text, details.versions)) or ["none"],
         "Split": [shares_text(shown.split.shares if shown.split else {}) or "none"],
         "Rollout": [_rollout_text(shown.rollout)],

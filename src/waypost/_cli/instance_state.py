@@ -191,7 +191,7 @@ async def _drain(
 ) -> int:
     drained = await registry.drain(name, instance_id, deadline, why=reason)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
-    undo = undo_command(registry, await core_of(registry).full_name(name), instance_id)
+    undo = undo_command(await core_of(registry).full_name(name), instance_id)
     output.print_event(
         f"Drained {name}/{instance_id}, {confirmation}. "
         "Clients that poll or cache, such as Spring, are not counted. "

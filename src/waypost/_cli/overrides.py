@@ -9,9 +9,8 @@ import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.terminal import warn
-from waypost._client.registry import core_of
 from waypost._protocol.overrides import InstanceOverride
-from waypost.model import namespace_of
+from waypost.model._names import command_argument
 
 
 @click.command(
@@ -27,20 +26,20 @@ async def list_overrides(registry: "waypost.Registry", name: str) -> None:
     listed = await registry.overrides(name)
     if not name:
         listed = replace(listed, overrides=in_namespace(registry, listed.overrides))
-    lines = [override_text(registry, each) for each in listed.overrides]
+    lines = [override_text(each) for each in listed.overrides]
     output.print_result(listed, *lines or ["There are no overrides."])
     if listed.has_more:
         warn("The list was too long and is incomplete. List the overrides of one service.")
 
 
-def override_text(registry: "waypost.Registry", override: InstanceOverride) -> str:
+def override_text(override: InstanceOverride) -> str:
     """Describe an override on one line, which ends with the command that undoes it."""
     values = [f"{key}={value}" for key, value in override.meta.items()]
     if override.weight is not None:
         values.append(f"weight {override.weight:g}")
     if override.enabled:
         values.append("enabled")
-    undo = undo_command(registry, override.service, override.id)
+    undo = undo_command(override.service, override.id)
     if override.enabled is False:
         values.append(f"drained ({override.why})" if override.why else "drained")
     else:
@@ -50,8 +49,6 @@ def override_text(registry: "waypost.Registry", override: InstanceOverride) -> s
     return f"{override.service}/{override.id} at {override.host}: {', '.join(values)}. Undo: {undo}"
 
 
-def undo_command(registry: "waypost.Registry", service: str, instance_id: str) -> str:
+def undo_command(service: str, instance_id: str) -> str:
     """Return the command that ends a drain. ``service`` is a full name."""
-    if core_of(registry).namespace.name and not namespace_of(service):
-        service = f"/{service}"
-    return shlex.join(["waypost", "drain", "--undo", service, instance_id])
+    return f"waypost drain --undo {command_argument(service)} {shlex.quote(instance_id)}"

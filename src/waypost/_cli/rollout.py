@@ -3,7 +3,6 @@
 import asyncio
 import time
 from contextlib import aclosing
-from shlex import quote
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -23,6 +22,7 @@ from waypost._protocol.rollouts import RolloutStatus, VersionFigures
 from waypost._protocol.routing import state_text
 from waypost._protocol.traffic import sources_text
 from waypost.errors import Invalid
+from waypost.model._names import command_argument
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -279,7 +279,7 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
         except asyncio.CancelledError:
             display.warn(
                 "The rollout continues. "
-                f"Use 'waypost rollout abort {quote(current.service)}' to end it."
+                f"Use 'waypost rollout abort {command_argument(current.service)}' to end it."
             )
             raise
         finally:
@@ -303,7 +303,8 @@ def _reason(current: RolloutStatus) -> str:
     if current.decided_by:
         parts.append(f"Decided by: {', '.join(current.decided_by)}.")
     if current.state == "paused":
-        parts.append(f"To continue, run 'waypost rollout resume {quote(current.service)}'.")
+        service = command_argument(current.service)
+        parts.append(f"To continue, run 'waypost rollout resume {service}'.")
     return " ".join(parts)
 
 

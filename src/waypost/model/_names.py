@@ -8,6 +8,7 @@ cannot return them, whichever API it uses.
 """
 
 import re
+import shlex
 from typing import Final
 
 from waypost.errors import Invalid, shortened
@@ -69,6 +70,11 @@ def qualified(name: str, namespace: str) -> str:
     if name.startswith("/"):
         return name[1:]
     return name if not namespace or "/" in written_name(name) else f"{namespace}/{name}"
+
+
+def command_argument(name: str) -> str:
+    """Return a shell word that selects a service by its full name in every default namespace."""
+    return shlex.quote(name if namespace_of(name) else f"/{name}")
 
 
 def written_name(name: str) -> str:

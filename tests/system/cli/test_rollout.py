@@ -198,7 +198,7 @@ def test_follower_exits_when_a_fault_pauses(cli: Cli, server: str, name: str) ->
 
     result = cli.run("rollout", name, "--to", "3", *IMMEDIATE, server=server)
 
-    assert (result.code, f"'waypost rollout resume {name}'" in result.err) == (6, True)
+    assert (result.code, f"'waypost rollout resume /{name}'" in result.err) == (6, True)
 
 
 def test_abort_warns_if_no_old_instance_is_left(

@@ -7,7 +7,6 @@ Invariant: A service with automatic rollouts has a rule, which remembers its ver
 """
 
 from collections import Counter
-from shlex import quote
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,6 +20,7 @@ from waypost._server.catalog.tables.ownership import ROUTING, Share
 from waypost._server.catalog.tables.routing import RuleChange
 from waypost.errors import Denied, Rejected
 from waypost.model import Instance, InstanceId, ServiceName, is_pickable
+from waypost.model._names import command_argument
 
 RULES_MAX: Final = 4_096
 """The maximum number of rules in an open registry, which has no quotas."""
@@ -48,7 +48,7 @@ def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
         return Refused(
             Rejected.code,
             f"Version {rollout.version} of {service!r} is being rolled out. Wait for the verdict, "
-            f"promote the version, or run 'waypost rollout abort {quote(service)}'.",
+            f"promote the version, or run 'waypost rollout abort {command_argument(service)}'.",
         )
     if command.rule is None and rule == before:
         return 0

@@ -15,7 +15,6 @@ problems that they derive from the catalog.
 
 import asyncio
 import logging
-import shlex
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -27,7 +26,7 @@ import msgspec
 from waypost._log_limit import LogLimit
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost.errors import WaypostError
-from waypost.model import namespace_of
+from waypost.model._names import command_argument
 
 log = logging.getLogger("waypost.server")
 
@@ -203,8 +202,7 @@ def per_service(
     """
     names = sorted(notes)
     for name in names[:NAMES_MAX]:
-        # Without the slash, the command would look in the reader's default namespace.
-        argument = shlex.quote(name if namespace_of(name) else f"/{name}")
+        argument = command_argument(name)
         text = message.format(f"{name} {notes[name]}".strip(), argument)
         yield NodeProblem(kind, severity, text, subject, name, f"waypost describe {argument}")
     if others := names[NAMES_MAX:]:

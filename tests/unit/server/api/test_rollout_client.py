@@ -67,7 +67,7 @@ async def test_suggested_command_quotes_its_arguments(registry: waypost.Registry
 
     status = await registry.abort_rollout("my shop")
 
-    assert "promote 'my shop' '2 beta'" in status.warning
+    assert "promote '/my shop' '2 beta'" in status.warning
 
 
 async def test_wait_does_not_return_the_result_of_a_later_rollout(

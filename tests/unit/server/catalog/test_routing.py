@@ -73,7 +73,7 @@ def test_conditional_write_needs_the_current_revision() -> None:
 def test_split_cannot_displace_an_active_rollout(state: RolloutState) -> None:
     feed = Feed()
     feed.one(SetRouting("orders", rolling(state), 0))
-    assert "waypost rollout abort orders" in feed.refused(SetRouting("orders", SPLIT)).message
+    assert "waypost rollout abort /orders" in feed.refused(SetRouting("orders", SPLIT)).message
     feed.refused(SetRouting("orders", None))
 
     feed.one(SetRouting("orders", rolling("aborted"), 1))

@@ -31,7 +31,10 @@ class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     action: Literal["pause", "resume", "abort", "promote"]
     version: Text = ""
-    """If set, it must be the latest rollout's version. Only "promote" can name another one."""
+    """The version to act on, by default that of the latest rollout.
+
+    Only "promote" accepts another version, which need not have started yet.
+    """
 
 
 async def list_rollouts(call: Call) -> Response:

@@ -194,7 +194,7 @@ async def test_only_a_newer_version_overtakes_a_canary(version: str) -> None:
     async with called_service() as web:
         await web.start()
 
-        with pytest.raises(Rejected, match="First run 'waypost rollout abort web'"):
+        with pytest.raises(Rejected, match="First run 'waypost rollout abort /web'"):
             await web.server.features.rollouts.handle(RolloutRequest("web", "start", version))
 
 

@@ -5,7 +5,6 @@ A client may retry any action. Starting a rollout again has no effect while it i
 
 import re
 from collections.abc import Callable
-from shlex import quote
 from typing import Final
 
 from msgspec.structs import asdict, replace
@@ -25,6 +24,7 @@ from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost._server.tenants import tenant_of
 from waypost.errors import Invalid, Rejected, UnknownRollout
 from waypost.model import ServiceName, validate_service
+from waypost.model._names import command_argument
 
 _ATTEMPTS: Final = 3
 """How often an action is tried if the rule keeps changing. Even one such conflict is rare."""
@@ -135,7 +135,8 @@ class RolloutOperations:
         ):
             raise Rejected(
                 f"Version {canary} is being rolled out, and version {version} has not started "
-                f"since. First run 'waypost rollout abort {quote(service)}', or promote the canary."
+                f"since. First run 'waypost rollout abort {command_argument(service)}', "
+                "or promote the canary."
             )
         await self._update(service, end_other)
         await self._update(service, start)
@@ -181,7 +182,8 @@ class RolloutOperations:
             raise _unknown(request.service)
         if request.version not in ("", rollout.version):
             raise Rejected(
-                f"The latest rollout is of version {rollout.version}. Check the version."
+                f"The latest rollout has version {rollout.version}, not {request.version}. "
+                "Check its status before you retry."
             )
         match request.action, rollout.state:
             case ("pause", "paused") | ("resume", "running") | ("promote", "completed"):

@@ -15,6 +15,7 @@ from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
 from waypost.model._limits import RULE_ITEMS_MAX
+from waypost.model._names import command_argument
 
 
 def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
@@ -95,7 +96,8 @@ def status_of(service: str, rule: RoutingRule, fleet: Fleet) -> RolloutStatus:
         why = _why_share(version, shares[version], rule, fleet)
         warning = (
             f"Version {version} was rejected, but gets calls. {why} Deploy another version, or "
-            f"accept this one with 'waypost rollout promote {quote(service)} {quote(version)}'."
+            "accept this one with "
+            f"'waypost rollout promote {command_argument(service)} {quote(version)}'."
         )
     return RolloutStatus(
         **asdict(rollout.plan),
