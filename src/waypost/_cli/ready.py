@@ -2,7 +2,6 @@
 
 import time
 from contextlib import aclosing, suppress
-from shlex import quote
 from typing import Final
 
 import click
@@ -18,6 +17,7 @@ from waypost._client.registry import core_of
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, ReadyStatus
 from waypost._protocol.routing import state_text
 from waypost.errors import WaypostError
+from waypost.model._names import command_argument
 
 _EXIT_CODES: Final[dict[ReadyState, int]] = {
     "ready": exits.OK,
@@ -82,5 +82,6 @@ async def _show(registry: "waypost.Registry", request: ReadyRequest, state: Read
                 result = state_text(rollout.state, rollout.label)
                 why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
     if state in ("unhealthy", "canary", "rejected"):
-        why += f" See 'waypost describe {quote(request.service)}'."
+        service = await core_of(registry).full_name(request.service)
+        why += f" See 'waypost describe {command_argument(service)}'."
     output.print_result(ReadyStatus(state, why), why)

@@ -3,7 +3,6 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
-from shlex import quote
 from typing import Any
 
 import click
@@ -24,6 +23,7 @@ from waypost._protocol.routing import (
 )
 from waypost.errors import did_you_mean
 from waypost.model import Record, is_pickable
+from waypost.model._names import command_argument
 
 
 def _share(text: str) -> tuple[str, float]:
@@ -103,7 +103,8 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
     elif not splits:
         echo(
             f"{name} has no split. "
-            f"Run 'waypost describe {quote(name)}' to see which versions get calls."
+            f"Run 'waypost describe {command_argument(shown.service)}' "
+            "to see which versions get calls."
         )
     else:
         rows = (

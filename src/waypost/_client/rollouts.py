@@ -9,6 +9,7 @@ from waypost._client.namespace import verbatim
 from waypost._client.thread import CLOSED
 from waypost._protocol.rollouts import RolloutStatus
 from waypost.errors import UnknownRollout, WaypostError
+from waypost.model._names import command_argument
 
 POLL_S: Final = 1.0
 """The interval between status requests. Nodes decide at the same interval."""
@@ -40,6 +41,6 @@ async def follow(
         if current.started_ms != first.started_ms:
             raise UnknownRollout(
                 f"Another rollout has replaced that of version {first.version}. Run 'waypost "
-                f"history {first.service}' to see how it ended."
+                f"history {command_argument(first.service)}' to see how it ended."
             )
         yield current

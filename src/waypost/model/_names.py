@@ -72,9 +72,12 @@ def qualified(name: str, namespace: str) -> str:
     return name if not namespace or "/" in written_name(name) else f"{namespace}/{name}"
 
 
-def command_argument(name: str) -> str:
-    """Return a shell word that selects a service by its full name in every default namespace."""
-    return shlex.quote(name if namespace_of(name) else f"/{name}")
+def command_argument(full_name: str) -> str:
+    """Quote a service's full name for a suggested command.
+
+    A name without a namespace gets a leading slash, so that the reader's default does not apply.
+    """
+    return shlex.quote(full_name if namespace_of(full_name) else f"/{full_name}")
 
 
 def written_name(name: str) -> str:

@@ -122,7 +122,7 @@ def test_overrides_are_shown_with_the_command_that_undoes_them(
     def undo() -> None:
         screen = cli.show("describe", "tuned", server=server).out
         command = screen.partition("Undo: waypost ")[2].splitlines()[0]
-        assert cli.run(*command.split(), server=server).code == 0
+        assert cli.run(*command.split(), "--namespace=other", server=server).code == 0
 
     def state() -> tuple[str, float | None]:
         (record,) = registry.resolve("tuned", health="any").records

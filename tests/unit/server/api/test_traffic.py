@@ -81,7 +81,7 @@ async def described(address: str, service: str) -> str:
     async with waypost.connect(address, cache_dir=None) as registry:
         shown = await describe._collect(registry, service)
         with redirect_stdout(io.StringIO()) as text:
-            describe._print(registry, shown)
+            describe._print(shown)
     return " ".join(text.getvalue().split())
 
 

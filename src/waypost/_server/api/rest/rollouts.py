@@ -33,7 +33,7 @@ class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: Text = ""
     """The version to act on, by default that of the latest rollout.
 
-    Only "promote" accepts another version, which need not have started yet.
+    Only "promote" accepts another version, even one that has not started.
     """
 
 

@@ -183,7 +183,7 @@ class RolloutOperations:
         if request.version not in ("", rollout.version):
             raise Rejected(
                 f"The latest rollout has version {rollout.version}, not {request.version}. "
-                "Check its status before you retry."
+                "Check the rollout's status before you retry."
             )
         match request.action, rollout.state:
             case ("pause", "paused") | ("resume", "running") | ("promote", "completed"):
