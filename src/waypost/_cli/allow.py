@@ -27,6 +27,7 @@ from waypost._cli.options import (
 from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
+from waypost._client.namespace import NO_NAMESPACE
 from waypost._protocol.admin_wire import AccessRequest, AccessState, IdentityView
 from waypost._protocol.connection_string import connection_text, parse_connection_string
 from waypost._protocol.credentials import SECRET_BYTES, validate_token
@@ -73,7 +74,7 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
     @functools.wraps(command)
     def with_grants(namespace: str, **options: Any) -> int | None:
         patterns = {field: options.pop(field) for field in _GRANT_OPTIONS}
-        grants = Grants(namespace=namespace.lower(), **patterns)
+        grants = Grants(namespace=namespace.lower().removeprefix(NO_NAMESPACE), **patterns)
         _refuse_lists(grants)
         return command(grants=grants, **options)
 
@@ -285,6 +286,11 @@ async def _allow(
     server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_new: bool
 ) -> int:
     known = (await request_access(server, AccessRequest("list", request.name))).identities
+    if request.replaces and known and known[0].grants.namespace and not is_given("namespace"):
+        raise Rejected(
+            "The new grants would apply outside the identity's namespace. Add "
+            f"'--namespace {known[0].grants.namespace}' to keep it, or '--namespace /' to leave it."
+        )
     if is_new and known:  # The identity already exists, so do not replace its tokens.
         request, token = msgspec.structs.replace(request, sha256=b""), ""
         if delivery.file is not None and not delivery.file.exists():

@@ -72,6 +72,24 @@ def test_allow_is_idempotent_and_changes_need_replace(cli: Cli, admin: str) -> N
     assert (ci["name"], ci["grants"]["register"], ci["tokens"]) == ("ci", ["x"], 1)
 
 
+def test_replace_leaves_a_namespace_only_on_request(cli: Cli, admin: str) -> None:
+    def grants() -> tuple[str, list[str]]:
+        (_, ci) = cli.run("list", "identities", server=admin).json["identities"]
+        return ci["grants"]["namespace"], ci["grants"]["operate"]
+
+    cli.run("allow", "ci", "--namespace", "staging", server=admin)
+    command = "allow", "ci", "--replace", "--operate", "orders"
+
+    refused = cli.run(*command, server=admin)
+    assert (refused.code, "--namespace staging" in refused.err) == (4, True)
+    assert grants() == ("staging", [])
+
+    cli.run(*command, "--namespace", "staging", server=admin)
+    assert grants() == ("staging", ["staging/orders"])
+    cli.run(*command, "--namespace", "/", server=admin)
+    assert grants() == ("", ["orders"])
+
+
 def test_expiry_of_an_existing_identity_is_set_or_refused(cli: Cli, admin: str) -> None:
     def left_ms() -> int:
         return int(cli.run("list", "identities", server=admin).json["identities"][1]["ends_in_ms"])

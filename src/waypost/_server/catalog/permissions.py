@@ -185,7 +185,7 @@ def denied(identity: Identity, what: str) -> OperationDenied:
     return OperationDenied(
         what,
         f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it by "
-        f"running 'waypost allow {identity.name} --replace' with the full list of grants.",
+        f"repeating the identity's 'waypost allow' command with --replace and the new grant.",
     )
 
 
@@ -216,7 +216,7 @@ _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     Deregister: "deregister instances of {}",
     SetHealth: "change the health of {}",
     Override: "override the weight, state or metadata of {}",
-    SetRouting: "split the traffic of {}",
+    SetRouting: "change the split or the rollout of {}",
     Apply: "apply this configuration",
     Attach: "open or renew this session",
     Detach: "end this session",
