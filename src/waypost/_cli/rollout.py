@@ -136,6 +136,7 @@ async def start(
     context = click.get_current_context()
     source_of = context.get_parameter_source
     given = {key: value for key, value in plan.items() if source_of(key) != ParameterSource.DEFAULT}
+    splits = (await registry.splits(name)).splits
     try:
         started = await registry.start_rollout(name, version, **given)
     except Invalid as error:
@@ -143,6 +144,8 @@ async def start(
             if option.name == error.field.removesuffix("_ms"):
                 raise click.BadParameter(error.message, context, option) from None
         raise
+    if splits:
+        warn("The rollout has replaced the split. Stop any old version that must not get calls.")
     return await _show(registry, started, follows=not no_wait)
 
 

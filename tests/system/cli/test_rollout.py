@@ -40,7 +40,10 @@ def declare(cli: Cli, server: str, name: str, *settings: str) -> None:
 def test_rollout_replaces_the_split(cli: Cli, server: str, name: str) -> None:
     cli.run("split", name, "1=40", "2=60", server=server)
 
-    assert start(cli, server, name, "--steps", "4").json["shares"] == {"1": 72, "2": 24, "3": 4}
+    started = start(cli, server, name, "--steps", "4")
+    assert started.json["shares"] == {"1": 72, "2": 24, "3": 4}
+    assert "replaced the split" in started.err
+    assert "replaced the split" not in start(cli, server, name, "--steps", "4").err
     assert cli.run("split", name, "3=100", server=server).code == 4
     assert cli.run("rollout", "abort", name, server=server).code == 0
 
