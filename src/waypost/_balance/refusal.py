@@ -26,7 +26,8 @@ def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0)
     if kinds["drained"] == len(records):
         return (
             f"All instances of {service} are drained ({len(records)} of {len(records)}). Undo a "
-            "drain with 'waypost drain --undo', set a weight above 0, or register another instance."
+            "drain with 'waypost drain --undo NAME ID', set a weight above 0, or register another "
+            "instance."
         )
     counts = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
     worst = next(record for record in records if _kind(record) != "drained")

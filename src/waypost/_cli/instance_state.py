@@ -155,9 +155,16 @@ async def drain(
     return exits.OK
 
 
+def _warn_of_namespace(registry: "waypost.Registry") -> None:
+    """Warn that a host may have other instances. The client must have connected."""
+    if name := core_of(registry).namespace.name:
+        warn(f"--host selects only instances in the namespace {name}. Use --namespace / for all.")
+
+
 async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
     body = await core_of(registry).inspect(Inspect("lanes"))
     lanes = msgspec.json.decode(body, type=list[ServiceSummary])
+    _warn_of_namespace(registry)
     keys = [
         (each.service, record.instance.id)
         for each in in_namespace(registry, [*(await registry.services()).services, *lanes])
@@ -177,6 +184,7 @@ async def _drained_at(registry: "waypost.Registry", host: str) -> list[InstanceK
     listed = await registry.overrides()
     if listed.has_more:
         raise Rejected("There are too many overrides to search. Pass NAME and ID instead.")
+    _warn_of_namespace(registry)
     visible = in_namespace(registry, listed.overrides)
     keys = [
         (each.service, each.id) for each in visible if each.host == host and each.enabled is False

@@ -192,6 +192,13 @@ def test_drain_and_deregister_print_sentences_on_a_terminal(
     assert gone.out.strip() == "Deregistered worded/w1."
 
 
+def test_host_drain_warns_that_it_covers_one_namespace(cli: Cli, server: str) -> None:
+    for command in ["drain"], ["drain", "--undo"]:
+        result = cli.run(*command, "--host", "127.1.9.1", "--namespace", "staging", server=server)
+
+        assert "only instances in the namespace staging" in result.err
+
+
 def test_host_is_drained_and_returned(cli: Cli, server: str, registry: BlockingRegistry) -> None:
     def usable() -> list[str]:
         return sorted(e.id for name in ("vm-a", "vm-b") for e in registry.resolve(name).instances)
