@@ -100,7 +100,8 @@ def trust(config_map: str, audience: str, token_file: str, rules: dict[str, list
     ]
     servers = {}
     for name, options in rules.items():
-        added = waypost("trust", "add", name, "--replace", *common, *options)
+        # The values describe the whole rule, so it has no namespace unless its options name one.
+        added = waypost("trust", "add", name, "--replace", "--namespace=/", *common, *options)
         fingerprint = added["waypost"].rpartition("#")[2]
         servers[name] = f"jwt:{token_file}@{os.environ['WAYPOST']}#{fingerprint}"
     patch = [{"op": "add", "path": "/data", "value": servers}]

@@ -74,7 +74,9 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
     @functools.wraps(command)
     def with_grants(namespace: str, **options: Any) -> int | None:
         patterns = {field: options.pop(field) for field in _GRANT_OPTIONS}
-        grants = Grants(namespace=namespace.lower().removeprefix(NO_NAMESPACE), **patterns)
+        grants = Grants(
+            namespace="" if namespace == NO_NAMESPACE else namespace.lower(), **patterns
+        )
         _refuse_lists(grants)
         return command(grants=grants, **options)
 
@@ -82,13 +84,22 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
         "--namespace",
         default="",
         metavar="NAME",
-        help="The default namespace of the clients. It also applies to the services and keys in "
-        "the other options.",
+        help="The default namespace of the clients, or / for none. It also applies to the services "
+        "and keys in the other options.",
     )(with_grants)
     for field, (metavar, text) in reversed(_GRANT_OPTIONS.items()):
         flag = f"--{field.replace('_', '-')}"
         click.option(flag, multiple=True, metavar=metavar, help=text)(with_grants)
     return with_grants
+
+
+def require_namespace_option(replaced: Grants) -> None:
+    """Raise ``Rejected`` if a forgotten ``--namespace`` would move grants out of a namespace."""
+    if replaced.namespace and not click.get_current_context().params["namespace"]:
+        raise Rejected(
+            f"The current grants apply to a namespace. Add '--namespace {replaced.namespace}' to "
+            "keep it, or '--namespace /' for the services that have no namespace."
+        )
 
 
 def _refuse_lists(grants: Grants) -> None:
@@ -286,11 +297,8 @@ async def _allow(
     server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_new: bool
 ) -> int:
     known = (await request_access(server, AccessRequest("list", request.name))).identities
-    if request.replaces and known and known[0].grants.namespace and not is_given("namespace"):
-        raise Rejected(
-            "The new grants would apply outside the identity's namespace. Add "
-            f"'--namespace {known[0].grants.namespace}' to keep it, or '--namespace /' to leave it."
-        )
+    if request.replaces and known:
+        require_namespace_option(known[0].grants)
     if is_new and known:  # The identity already exists, so do not replace its tokens.
         request, token = msgspec.structs.replace(request, sha256=b""), ""
         if delivery.file is not None and not delivery.file.exists():

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -21,7 +21,7 @@ from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.rollouts import RolloutStatus, VersionFigures
 from waypost._protocol.routing import state_text
 from waypost._protocol.traffic import sources_text
-from waypost.errors import Invalid
+from waypost.errors import Denied, Invalid, Overloaded
 from waypost.model._names import command_argument
 
 if TYPE_CHECKING:
@@ -136,7 +136,9 @@ async def start(
     context = click.get_current_context()
     source_of = context.get_parameter_source
     given = {key: value for key, value in plan.items() if source_of(key) != ParameterSource.DEFAULT}
-    splits = (await registry.splits(name)).splits
+    had_split = False
+    with suppress(Denied, Overloaded):  # Only the warning needs this read.
+        had_split = bool((await registry.splits(name)).splits)
     try:
         started = await registry.start_rollout(name, version, **given)
     except Invalid as error:
@@ -144,7 +146,7 @@ async def start(
             if option.name == error.field.removesuffix("_ms"):
                 raise click.BadParameter(error.message, context, option) from None
         raise
-    if splits:
+    if had_split:
         warn("The rollout has replaced the split. Stop any old version that must not get calls.")
     return await _show(registry, started, follows=not no_wait)
 

@@ -4,7 +4,7 @@ import click
 import msgspec
 
 from waypost._cli import exits, output
-from waypost._cli.allow import connection_string_for, grant_options
+from waypost._cli.allow import connection_string_for, grant_options, require_namespace_option
 from waypost._cli.client_calls import run
 from waypost._cli.options import anyway_option, duration, json_option, pair, server_option
 from waypost._cli.terminal import echo, warn
@@ -149,6 +149,10 @@ def remove(name: str, server: str) -> int | None:
 
 
 async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) -> int:
+    if replaces:
+        for existing in (await request_access(server, AccessRequest("list"))).rules:
+            if existing.name == rule.name:
+                require_namespace_option(existing.grants)
     request = AccessRequest("trust", rule.name, replaces=replaces, anyway=anyway, rule=rule)
     state = await request_access(server, request)
     # A namespace that depends on the claims is known only after the login.

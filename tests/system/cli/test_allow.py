@@ -72,7 +72,7 @@ def test_allow_is_idempotent_and_changes_need_replace(cli: Cli, admin: str) -> N
     assert (ci["name"], ci["grants"]["register"], ci["tokens"]) == ("ci", ["x"], 1)
 
 
-def test_replace_leaves_a_namespace_only_on_request(cli: Cli, admin: str) -> None:
+def test_replace_drops_a_namespace_only_on_request(cli: Cli, admin: str) -> None:
     def grants() -> tuple[str, list[str]]:
         (_, ci) = cli.run("list", "identities", server=admin).json["identities"]
         return ci["grants"]["namespace"], ci["grants"]["operate"]
@@ -82,6 +82,7 @@ def test_replace_leaves_a_namespace_only_on_request(cli: Cli, admin: str) -> Non
 
     refused = cli.run(*command, server=admin)
     assert (refused.code, "--namespace staging" in refused.err) == (4, True)
+    assert cli.run(*command, "--namespace", "", server=admin).code == 4
     assert grants() == ("staging", [])
 
     cli.run(*command, "--namespace", "staging", server=admin)

@@ -35,3 +35,20 @@ def test_commands_report_the_instances_that_they_end(cli: Cli) -> None:
         removed = cli.show("trust", "remove", "prod", *node)
 
     assert "1 identity, 1 token, 1 instance and 0 lock sessions" in removed.out
+
+
+def test_replace_drops_a_namespace_only_on_request(cli: Cli) -> None:
+    data, keys = cli.directory / "data", cli.directory / "jwks"
+    keys.write_text(jwks(KEY))
+    add = (
+        *("trust", "add", "ci", "--data-dir", str(data), "--replace", "--issuer", RULE.issuer),
+        *("--audience", "waypost", "--subject", "{name}", "--jwks-file", str(keys)),
+    )
+    with server_in_thread(secured_config(data)):
+        # The Helm chart relies on the last option taking precedence.
+        assert cli.run(*add, "--namespace=/", "--namespace=staging").code == 0
+
+        refused = cli.run(*add)
+
+        assert (refused.code, "--namespace staging" in refused.err) == (4, True)
+        assert cli.run(*add, "--namespace=/").json["event"] == "trusted"

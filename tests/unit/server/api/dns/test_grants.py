@@ -22,6 +22,7 @@ async def test_dns_resolves_all_services_until_its_grants_are_limited() -> None:
         assert await code(dns, "pay.service.consul") == "NOERROR"
         assert await code(dns, "1.0.0.10.in-addr.arpa") == "NOERROR"
         assert await code(dns, "gone.service.consul") == "NXDOMAIN"
+        assert await code(dns, "orders.service.staging.ns.consul") == "REFUSED"
 
         await handle(
             AccessRequest("allow", DNS, Grants(resolve=("pay",)), replaces=True, anyway=True)
