@@ -6,17 +6,20 @@ the client's loop. Greenlets also survive a fork, and one busy greenlet would st
 
 Background work therefore always runs on real threads, whether gevent patches the process before or
 after they start. A greenlet that waits for such a thread lets the other greenlets run.
+
+These threads must not be running their own gevent hubs when the interpreter shuts down.
 """
 
 import _thread
 import asyncio
+import atexit
 import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from waypost._client.application import note_hub, own_threads, report_fault
 from waypost.errors import Invalid
@@ -25,6 +28,8 @@ _T = TypeVar("_T")
 
 OsLock = _thread.RLock
 """A reentrant lock that gevent does not patch. Do not wait for I/O while holding it."""
+HUB_EXIT_S: Final = 1.0
+"""How long the exit waits for a thread to destroy its hub, which normally takes a millisecond."""
 
 
 def refuse_eventlet(*, is_selected: bool = False) -> None:
@@ -95,7 +100,7 @@ def _thread_waiter() -> _Waiter:
 
 
 def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
-    if not has_greenlets():
+    if not has_greenlets() or _thread.get_native_id() in own_threads:
         return None
     gevent = sys.modules["gevent"]
     hub = gevent.get_hub()
@@ -123,6 +128,29 @@ class OsFuture(Future[_T]):
         is_done.wait(timeout_s)
 
 
+_exiting: Final = Flag()
+_hub_cleanups: Final[set[Flag]] = set()
+
+
+def _destroy_hub() -> None:
+    """Destroy the hub of this thread, unless the process is exiting."""
+    # Add the flag before the check, so that ``_finish_hub_cleanups`` cannot miss this thread.
+    _hub_cleanups.add(is_done := Flag())
+    try:
+        if not _exiting.is_set:
+            sys.modules["gevent"].get_hub().destroy()
+    finally:
+        _hub_cleanups.discard(is_done)
+        is_done.set()
+
+
+@atexit.register
+def _finish_hub_cleanups() -> None:
+    _exiting.set()
+    for is_done in _hub_cleanups.copy():
+        is_done.wait(HUB_EXIT_S)
+
+
 def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = False) -> Flag:
     """Run a function on a new daemon thread, and return a flag that is set when it has ended.
 
@@ -143,7 +171,7 @@ def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = F
             has_ended.set()
             # Patched sockets create a hub, which holds file descriptors.
             if has_greenlets() and not keeps_hub:
-                sys.modules["gevent"].get_hub().destroy()
+                _destroy_hub()
 
     # Gevent cannot fully patch a process in which the threading module knows of a second thread.
     # uWSGI imports gevent only after it has loaded the application.

@@ -39,6 +39,23 @@ os_threads.start_thread(warn, "test")
 os.read(reader, 1)
 {after}
 """
+EXITING = """
+from gevent import monkey; monkey.patch_all()
+import atexit, gevent.hub
+atexit.register(lambda: print("exit"))  # This runs after Waypost's own handlers.
+from waypost._client import os_threads
+os_threads.HUB_EXIT_S, began = 60, os_threads.Flag()
+def destroy(hub):
+    began.set()
+    monkey.get_original("time", "sleep")(0.2)
+    print("destroyed")
+gevent.hub.Hub.destroy = destroy
+def wait():
+    os_threads.Flag().wait(0.001)
+    print("hub started:", bool(gevent.get_hub()))
+os_threads.start_thread(wait, "test")
+began.wait(60)
+"""
 
 
 def fail(*_: object) -> None:
@@ -74,6 +91,12 @@ def one_fault(client_faults: dict[str, float], caplog: pytest.LogCaptureFixture)
 def test_own_threads_run_no_handler_under_gevent(before: str, after: str, output: str) -> None:
     command = [sys.executable, "-c", GEVENT.format(before=before, after=after)]
     assert subprocess.check_output(command, text=True, timeout=60).strip() == output
+
+
+def test_own_threads_are_outside_their_hubs_at_exit() -> None:
+    """With greenlet 3.5.6 and gevent 26.9.0 on CPython 3.11, 1% of clients crashed at exit."""
+    output = subprocess.check_output([sys.executable, "-c", EXITING], text=True, timeout=60)
+    assert output.splitlines() == ["hub started: False", "destroyed", "exit"]
 
 
 def test_record_goes_to_stderr_if_a_filter_raises(
