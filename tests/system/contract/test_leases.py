@@ -240,8 +240,8 @@ async def test_instances_of_silent_agents_survive_the_loss_and_restart_of_a_node
 ) -> None:
     session = Check(ALIVE, ttl_ms=2_000)
     commands: list[Command] = [PutCheck("", "", "consumer", session, "passing")]
-    for machine in ("m1", "m2"):
-        commands.append(PutCheck("", "", machine, session, "passing"))
+    for machine, ttl_ms in (("m1", 2_000), ("m2", 2_300)):
+        commands.append(PutCheck("", "", machine, Check(ALIVE, ttl_ms=ttl_ms), "passing"))
         commands.append(
             Register(Instance(service, machine, f"{machine}.invalid", 1, node=machine), "")
         )
@@ -261,7 +261,9 @@ async def test_instances_of_silent_agents_survive_the_loss_and_restart_of_a_node
 
         await consumer.register(service, port=80, id="last")
         await recorder.next_of("up", "last")
-        records = [change.record for change in recorder.changes[:-1]]
+        # When m2 becomes suspect too, m1 serves again, and that event repeats its record.
+        seen = [change.record for change in recorder.changes[:-1]]
+        records = {(each.instance.id, each.revision): each for each in seen}.values()
         assert {record.health for record in records} == {"passing"}
         assert [record.suspect for record in records] == [False, False, True, True]
 
