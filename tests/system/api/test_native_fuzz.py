@@ -31,6 +31,7 @@ from waypost._protocol.commands import Attach, Deregister, Register, SetHealth
 from waypost._protocol.frames import encode_frame
 from waypost._server.api.native.framed_connection import LINGER_S
 from waypost._server.catalog.history import EntryChanges
+from waypost._server.features.traffic.addresses import INDEX_MS
 from waypost.model import Instance, Query
 
 KINDS = sorted(FRAME_KINDS.values())
@@ -311,6 +312,10 @@ async def retained_after_90_clients(native: NativeHarness, good: Peer) -> Counte
         await good.fence()
     await assert_no_leftovers(native, good)
     del native.peers[1:]
+    # If a client leaves while an address index is built, the index holds history until it expires.
+    for _ in range(INDEX_MS // 1_000):
+        await native.advance(1)
+        await good.fence()
     await asyncio.sleep(LINGER_S)  # A timer on real time holds each transport that was hung up.
     gc.collect()
     # The history keeps every write up to its limit. Plain containers count toward their tables.

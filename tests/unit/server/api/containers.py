@@ -29,6 +29,7 @@ BOUNDED = {
     "RepeatedRequests._by_request",
     "SeenClients.departed",
     "SoloCore._log",
+    "TrafficSummary.sparkline",
 }
 """Tables whose size limit is reached within minutes at one round per second, and their contents."""
 
