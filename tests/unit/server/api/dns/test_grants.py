@@ -12,7 +12,7 @@ async def code(dns: DnsClient, name: str) -> str:
     return str(RCODE[(await dns.query(name)).header.rcode])
 
 
-async def test_dns_resolves_all_services_until_its_grants_are_limited() -> None:
+async def test_dns_resolves_only_what_its_grants_allow() -> None:
     async with running_dns() as dns:
         await dns.register("orders", "o-1", "10.0.0.1")
         await dns.register("pay", "p-1", "10.0.0.2")
