@@ -11,7 +11,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
 
-from waypost._client.os_threads import unpatched
+from waypost._client.os_threads import hub_cleanups, unpatched
 
 PAUSE_S: Final = 2.0
 """How long a fork and a paused thread wait for each other.
@@ -143,7 +143,7 @@ def _run_callbacks() -> None:
             callback()
 
 
-_callbacks: list[Callable[[], object]] = []
+_callbacks: list[Callable[[], object]] = [hub_cleanups.clear]
 _c_callbacks: list[object] = []
 """References that keep callbacks alive while the C library may call them."""
 _pid = os.getpid()

@@ -7,7 +7,8 @@ the client's loop. Greenlets also survive a fork, and one busy greenlet would st
 Background work therefore always runs on real threads, whether gevent patches the process before or
 after they start. A greenlet that waits for such a thread lets the other greenlets run.
 
-These threads must not be running their own gevent hubs when the interpreter shuts down.
+The interpreter can crash if it shuts down while such a thread runs its own gevent hub. These
+threads therefore wait for a ``Flag`` without their hubs, and destroy no hub during the exit.
 """
 
 import _thread
@@ -129,25 +130,26 @@ class OsFuture(Future[_T]):
 
 
 _exiting: Final = Flag()
-_hub_cleanups: Final[set[Flag]] = set()
+hub_cleanups: Final[set[Flag]] = set()
+"""A flag for each thread that is destroying its hub. ``forks`` clears the set in a child."""
 
 
 def _destroy_hub() -> None:
     """Destroy the hub of this thread, unless the process is exiting."""
     # Add the flag before the check, so that ``_finish_hub_cleanups`` cannot miss this thread.
-    _hub_cleanups.add(is_done := Flag())
+    hub_cleanups.add(is_done := Flag())
     try:
         if not _exiting.is_set:
             sys.modules["gevent"].get_hub().destroy()
     finally:
-        _hub_cleanups.discard(is_done)
+        hub_cleanups.discard(is_done)
         is_done.set()
 
 
 @atexit.register
 def _finish_hub_cleanups() -> None:
     _exiting.set()
-    for is_done in _hub_cleanups.copy():
+    for is_done in hub_cleanups.copy():
         is_done.wait(HUB_EXIT_S)
 
 

@@ -42,7 +42,10 @@ os.read(reader, 1)
 EXITING = """
 from gevent import monkey; monkey.patch_all()
 import atexit, gevent.hub
-atexit.register(lambda: print("exit"))  # This runs after Waypost's own handlers.
+@atexit.register  # This runs after Waypost's own handlers.
+def end_another_thread():
+    os_threads._destroy_hub()
+    print("exit")
 from waypost._client import os_threads
 os_threads.HUB_EXIT_S, began = 60, os_threads.Flag()
 def destroy(hub):
@@ -55,6 +58,22 @@ def wait():
     print("hub started:", bool(gevent.get_hub()))
 os_threads.start_thread(wait, "test")
 began.wait(60)
+"""
+FORKING = """
+from gevent import monkey; monkey.patch_all()
+import os, gevent.hub
+from waypost._client import os_threads, thread
+began, has_forked = os_threads.Flag(), os_threads.Flag()
+gevent.hub.Hub.destroy = lambda hub: (began.set(), has_forked.wait(60))
+os_threads.start_thread(lambda: None, "test")
+began.wait(60)
+os_threads.HUB_EXIT_S = 60
+if child := os.fork():
+    has_forked.set()
+    os.waitpid(child, 0)
+else:
+    os_threads.Flag.wait = lambda *_: print("waited")
+    print("child")
 """
 
 
@@ -97,6 +116,11 @@ def test_own_threads_are_outside_their_hubs_at_exit() -> None:
     """With greenlet 3.5.6 and gevent 26.9.0 on CPython 3.11, 1% of clients crashed at exit."""
     output = subprocess.check_output([sys.executable, "-c", EXITING], text=True, timeout=60)
     assert output.splitlines() == ["hub started: False", "destroyed", "exit"]
+
+
+def test_forked_child_does_not_wait_for_the_hubs_of_its_parent() -> None:
+    output = subprocess.check_output([sys.executable, "-c", FORKING], text=True, timeout=60)
+    assert output.splitlines() == ["child"]
 
 
 def test_record_goes_to_stderr_if_a_filter_raises(
