@@ -150,7 +150,7 @@ def remove(name: str, server: str) -> int | None:
 
 async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) -> int:
     if replaces:
-        for existing in (await request_access(server, AccessRequest("list"))).rules:
+        for existing in (await request_access(server, AccessRequest("list", rule.name))).rules:
             if existing.name == rule.name:
                 require_namespace_option(existing.grants)
     request = AccessRequest("trust", rule.name, replaces=replaces, anyway=anyway, rule=rule)
