@@ -240,7 +240,7 @@ async def test_instances_of_silent_agents_survive_the_loss_and_restart_of_a_node
 ) -> None:
     session = Check(ALIVE, ttl_ms=2_000)
     commands: list[Command] = [PutCheck("", "", "consumer", session, "passing")]
-    for machine, ttl_ms in (("m1", 2_000), ("m2", 2_300)):
+    for machine, ttl_ms in (("m1", 2_000), ("m2", 2_300)):  # Usually m1 expires first.
         commands.append(PutCheck("", "", machine, Check(ALIVE, ttl_ms=ttl_ms), "passing"))
         commands.append(
             Register(Instance(service, machine, f"{machine}.invalid", 1, node=machine), "")

@@ -185,7 +185,7 @@ def denied(identity: Identity, what: str) -> OperationDenied:
     return OperationDenied(
         what,
         f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it by "
-        "repeating the identity's 'waypost allow' command, and adding the grant and --replace.",
+        "extending the identity's 'waypost allow' command and rerunning it with --replace.",
     )
 
 
