@@ -378,8 +378,8 @@ def free_disk_space(m: GuideMachines) -> None:
     Path("c").symlink_to("small-disk/c")
     m.start("c")
     m.wait_for_health()
-    free = shutil.disk_usage("small-disk").free
-    subprocess.run(["fallocate", "-l", str(free), "small-disk/old-backup"], check=True)
+    # The node is writing too, so the free space is not known in advance.
+    subprocess.run(["dd", "if=/dev/zero", "of=small-disk/old-backup", "bs=1M"], check=False)
     Path("value").write_bytes(os.urandom(400_000))
     put = ("-sS", "-T", "value", *[f"https://{m.hosts['a']}:8501/v1/kv/k"])
     poll_until(lambda: curl(m, *put) and "DiskFull" in m.problems("c"), "c reports DiskFull")
