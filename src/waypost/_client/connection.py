@@ -17,7 +17,6 @@ them postpones its timer, so the process wakes up once per ping. Silence then co
 """
 
 import asyncio
-import ipaddress
 import os
 import secrets
 import weakref
@@ -172,6 +171,8 @@ class Connection(asyncio.Protocol):
         self._silent_pings = SILENT_PINGS
         self._loop = loop
         self._transport: asyncio.Transport | None = None
+        self._local_address: tuple[str, int] = ("", 0)
+        """A copy of the socket's address, because a task may ask after the transport is gone."""
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._pending: dict[int, asyncio.Future[bytes]] = {}
         self._drains: set[asyncio.Future[bytes]] = set()
@@ -265,12 +266,9 @@ class Connection(asyncio.Protocol):
     @property
     def local_host(self) -> str:
         """The local IP address of this connection, which is the default host of instances."""
-        assert self._transport is not None
-        host = str(self._transport.get_extra_info("sockname")[0])
-        address = ipaddress.ip_address(host.partition("%")[0])
-        if address.version == 4 and address.is_loopback:
-            return "127.0.0.1"  # Debian maps the host name to 127.0.1.1, so normalize it.
-        return host
+        host = self._local_address[0]
+        # Debian maps the host name to 127.0.1.1, so normalize it.
+        return "127.0.0.1" if host.startswith("127.") else host
 
     def close(self, why: str = "closed by this client") -> None:
         """Flush the queued frames and close the connection."""
@@ -306,6 +304,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        self._local_address = transport.get_extra_info("sockname")
         _connections.add(self)
 
     def data_received(self, data: bytes) -> None:

@@ -41,6 +41,13 @@ async def test_handshake_exchanges_hello_and_welcome() -> None:
         assert wire.decode_hello(body).version == wire.PROTOCOL_VERSION
         assert wire.decode_hello(body).agent.startswith("waypost-python/")
         assert connection.welcome.cluster == "c1"
+
+
+async def test_local_host_outlasts_the_connection() -> None:
+    async with scenario() as (_, connection):
+        connection.abort("lost")
+        await connection.closed
+
         assert connection.local_host == "127.0.0.1"
 
 
