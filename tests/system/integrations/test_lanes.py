@@ -85,6 +85,24 @@ def test_hook_registers_in_its_lane_and_marks_each_request(server: str, staging:
             check_pipelining_and_websocket(shared)
 
 
+@pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "aiohttp", "sanic"])
+def test_hook_responds_only_to_reads_of_the_readiness_path(server: str, staging: Staging) -> None:
+    port = free_port()
+    with (
+        start(staging, server, port, "staging") as process,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT_S) as client,
+    ):
+        process.wait_for_stderr("Waypost registered")
+        answered = [
+            (method, path)
+            for method in ("GET", "HEAD", "POST", "DELETE", "OPTIONS")
+            for path in ("/.waypost-ready", "/pages/.waypost-ready", "/.waypost-ready/")
+            if client.request(method, path).status_code != 404
+        ]
+
+    assert answered == [("GET", "/.waypost-ready"), ("HEAD", "/.waypost-ready")]
+
+
 def check_pipelining_and_websocket(port: int) -> None:
     """Uvicorn 0.58 may start a pipelined request in the context of the previous one."""
     with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:

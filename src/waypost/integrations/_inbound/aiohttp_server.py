@@ -7,13 +7,13 @@ from aiohttp import web
 
 from waypost._client.lanes import context_lane
 from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
-from waypost._protocol.readiness import PROBE_PATH
 from waypost._protocol.statuses import EXCEPTION, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import (
     PROBE_HEADER,
     Listening,
+    is_probe,
     is_probe_for,
 )
 from waypost.integrations._inbound.readiness import readiness_response
@@ -32,7 +32,7 @@ def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
 
     @web.middleware
     async def middleware(request: web.Request, handler: Any) -> web.StreamResponse:
-        if request.path.endswith(PROBE_PATH) and is_probe_for(
+        if is_probe(request.method, request.path) and is_probe_for(
             service, request.headers.get(PROBE_HEADER)
         ):
             status, headers, body = readiness_response()

@@ -10,6 +10,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import cache
+from http import HTTPStatus
 from math import inf
 from pathlib import Path
 from typing import Any, cast
@@ -18,7 +19,6 @@ from waypost._client.host_names import is_ip_address
 from waypost._client.lanes import LaneScope, may_inherit_lane
 from waypost._protocol import health_checks
 from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
-from waypost._protocol.readiness import PROBE_PATH
 from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_close, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.departed_callers import has_left_asgi, has_left_wsgi
@@ -26,6 +26,7 @@ from waypost.integrations._inbound.load_meter import NOTICEABLE_NS, LoadMeter, M
 from waypost.integrations._inbound.own_address import (
     PROBE_HEADER,
     is_listening,
+    is_probe,
     is_probe_for,
 )
 from waypost.integrations._inbound.readiness import readiness_response
@@ -109,20 +110,17 @@ class MeasuredWsgi(_MeasuredApp):
     def __call__(
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
-        if environ.get("PATH_INFO", "").endswith(PROBE_PATH) and is_probe_for(
+        path = environ.get("PATH_INFO", "")
+        if is_probe(environ.get("REQUEST_METHOD", ""), path) and is_probe_for(
             self._service, environ.get(_wsgi_key(PROBE_HEADER))
         ):
-            status, headers, text = readiness_response()
-            start_response(f"{status.value} {status.phrase}", headers)
-            return [text]
+            return _respond_wsgi(environ, start_response, *readiness_response())
         if (targets := environ.get(_wsgi_key(TARGET_HEADER))) and (
             target := rejected_target(self._service, targets, environ.get("SERVER_PORT"))
         ):
             return _reject_wsgi(target, environ, start_response)
         lane = lane_in(environ.get("HTTP_BAGGAGE")) or self._meter.lane
-        kind = kind_of(
-            environ.get("PATH_INFO", ""), lambda name: environ.get(_wsgi_key(name)), lane
-        )
+        kind = kind_of(path, lambda name: environ.get(_wsgi_key(name)), lane)
         response = _MeasuredResponse(MeasuredRequest(self._meter, kind), environ, start_response)
         if not (lane or may_inherit_lane()):
             return response.run(self._app)
@@ -145,9 +143,20 @@ def _reject_wsgi(
     left = min(left, DISCARDED_BYTES_MAX)
     while left and (chunk := environ["wsgi.input"].read(min(left, _CHUNK_BYTES))):
         left -= len(chunk)
-    headers, text = rejection_response(target)
-    start_response(f"{MISDIRECTED} Misdirected Request", headers)
-    return [text]
+    status = HTTPStatus(MISDIRECTED)
+    return _respond_wsgi(environ, start_response, status, *rejection_response(target))
+
+
+def _respond_wsgi(
+    environ: dict[str, Any],
+    start_response: Callable[..., Any],
+    status: HTTPStatus,
+    headers: list[tuple[str, str]],
+    body: bytes,
+) -> list[bytes]:
+    start_response(f"{status.value} {status.phrase}", headers)
+    # A WSGI server may send a body even for HEAD, which would corrupt the next response.
+    return [] if environ.get("REQUEST_METHOD") == "HEAD" else [body]
 
 
 def _is_file(body: object, environ: dict[str, Any]) -> bool:
@@ -344,7 +353,8 @@ class MeasuredAsgi(_MeasuredApp):
             if scope["type"] == "websocket":
                 return _in_lane(lane, self._websocket(scope, receive, send, kind))
             return cast("Awaitable[None]", self._app(scope, receive, send))
-        if scope["path"].endswith(PROBE_PATH) and is_probe_for(
+        method, root_path = scope.get("method", ""), scope.get("root_path", "")
+        if is_probe(method, scope["path"], root_path) and is_probe_for(
             self._service, dict(scope["headers"]).get(PROBE_HEADER.encode(), b"").decode("latin-1")
         ):
             status, headers, text = readiness_response()

@@ -96,6 +96,23 @@ class Listening(NamedTuple):
         return Listening("" if name[0] in EVERYWHERE else name[0], name[1], is_tls)
 
 
+def is_probe(method: str, path: str, root_path: str = "") -> bool:
+    """Return True for a readiness request. All other requests belong to the application.
+
+    ``root_path`` is the prefix at which the application is served, which ``path`` may include.
+    """
+    return (
+        path.endswith(PROBE_PATH)
+        and path.removesuffix(PROBE_PATH) in ("", root_path, _script_name())
+        and method in ("GET", "HEAD")
+    )
+
+
+def _script_name() -> str:
+    """Return the prefix of this process's own probes. Gunicorn rejects a path without it."""
+    return os.environ.get("SCRIPT_NAME", "").rstrip("/")
+
+
 def is_probe_for(service: str, requested: str | None) -> bool:
     """Return True if a service's hook must respond to a probe, given its ``PROBE_HEADER``.
 
@@ -366,8 +383,7 @@ def _send(connection: socket.socket, service: str, host_header: str, is_tls: boo
         # Skip certificate verification, because the probe carries no secret.
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         connection = context.wrap_socket(connection)
-    # Gunicorn rejects a path that does not start with this variable.
-    prefix = quote(os.environ.get("SCRIPT_NAME", "").rstrip("/"), "/%")
+    prefix = quote(_script_name(), "/%")
     with connection:
         connection.sendall(
             f"GET {prefix}{PROBE_PATH} HTTP/1.1\r\nHost: {host_header}\r\nConnection: close\r\n"

@@ -43,6 +43,7 @@ def readiness_response() -> tuple[HTTPStatus, list[tuple[str, str]], bytes]:
     problem = "".join(f"{REASONS[each]}\n" for each in sorted(states) if each != "ready").encode()
     headers = [
         (PROBE_HEADER, "1"),
+        ("cache-control", "no-store"),
         ("content-type", "text/plain"),
         ("content-length", str(len(problem))),
     ]

@@ -7,12 +7,11 @@ from sanic import HTTPResponse
 
 from waypost._client.lanes import LaneScope
 from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
-from waypost._protocol.readiness import PROBE_PATH
 from waypost._protocol.statuses import EXCEPTION, status_of_http
 from waypost.integrations._call_target import MISDIRECTED, TARGET_HEADER
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.load_meter import MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_HEADER, is_probe_for
+from waypost.integrations._inbound.own_address import PROBE_HEADER, is_probe, is_probe_for
 from waypost.integrations._inbound.readiness import readiness_response
 from waypost.integrations._inbound.request_kinds import kind_of
 from waypost.integrations._inbound.target_check import (
@@ -22,9 +21,8 @@ from waypost.integrations._inbound.target_check import (
 )
 from waypost.integrations._inbound.websocket_close import measure_close
 
-_ROUTE_NAME: Final = "waypost_ready"
 _FIRST: Final = 1_000_000
-"""A priority that runs before the application's listeners and middleware."""
+"""A priority that runs before the application's listeners."""
 _LAST: Final = -_FIRST
 """A listener priority that runs after the application's listeners at startup.
 
@@ -37,11 +35,8 @@ _running: Final[dict[tuple[AsyncServer, int], MeasuredRequest]] = {}
 def add_listeners(app: Any, server: AsyncServer) -> None:
     """Add listeners and middleware to a Sanic application, in a form that can be pickled."""
     app.on_response(partial(_responding, server))
-    app.on_request(partial(_respond_to_probe, server), priority=_FIRST)
     app.add_signal(partial(_websocket_opened, server), "websocket.handler.before")
     app.add_signal(partial(_websocket_failed, server), "websocket.handler.exception")
-    if not any(route.name.endswith(_ROUTE_NAME) for route in app.router.routes):
-        app.add_route(_reject_probe, PROBE_PATH, name=_ROUTE_NAME)
     app.register_listener(partial(_starting, server), "before_server_start", priority=_FIRST)
     app.register_listener(partial(_started, server), "after_server_start", priority=_LAST)
     app.register_listener(partial(_stopping, server), "before_server_stop", priority=_LAST)
@@ -81,14 +76,6 @@ def _websocket_failed(server: AsyncServer, request: Any, websocket: Any, **_: An
         measured.end(EXCEPTION)
 
 
-def _respond_to_probe(server: AsyncServer, request: Any) -> HTTPResponse | None:
-    requested = request.headers.get(PROBE_HEADER)
-    if request.path != PROBE_PATH or not is_probe_for(server.registration.name, requested):
-        return None
-    status, headers, body = readiness_response()
-    return HTTPResponse(body, status.value, dict(headers))
-
-
 def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
     """Return the methods to override in the class of a Sanic application.
 
@@ -97,8 +84,13 @@ def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
     """
 
     async def handle_request(app: Any, request: Any) -> None:
-        if app.asgi or request.path == PROBE_PATH:
+        if app.asgi:
             await base.handle_request(app, request)
+            return
+        if is_probe(request.method, request.path) and is_probe_for(
+            server.registration.name, request.headers.get(PROBE_HEADER)
+        ):
+            await _respond(request, *readiness_response())
             return
         targets = ",".join(request.headers.getall(TARGET_HEADER, ()))
         port = request.conn_info.server_port
@@ -135,15 +127,14 @@ def methods_for(base: Any, server: AsyncServer) -> dict[str, Any]:
 
 
 async def _reject(request: Any, target: str) -> None:
-    """Reject a call for another service, without running the application's middleware."""
+    """Reject a call for another service."""
     request.stream.request_max_size = DISCARDED_BYTES_MAX
     async for _ in request.stream:
         pass
-    headers, body = rejection_response(target)
-    response = request.stream.respond(HTTPResponse(body, MISDIRECTED, dict(headers)))
+    await _respond(request, MISDIRECTED, *rejection_response(target))
+
+
+async def _respond(request: Any, status: int, headers: list[tuple[str, str]], body: bytes) -> None:
+    """Send a response without running the application's middleware."""
+    response = request.stream.respond(HTTPResponse(body, int(status), dict(headers)))
     await response.send(end_stream=True)
-
-
-def _reject_probe(_: Any) -> HTTPResponse:
-    """Handle a probe for another service, to which no middleware has responded."""
-    return HTTPResponse(status=404)

@@ -138,6 +138,7 @@ def rejection_response(target: str) -> tuple[list[tuple[str, str]], bytes]:
     body = f"{REJECTION}\n".encode()
     headers = [
         (REJECTED_HEADER, target),
+        ("cache-control", "no-store"),  # One client's header must not affect other clients.
         ("content-type", "text/plain"),
         ("content-length", str(len(body))),
     ]
