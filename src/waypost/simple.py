@@ -49,6 +49,7 @@ from waypost._client.namespace import verbatim
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
 from waypost._protocol.baggage import BAGGAGE_HEADER, with_lane
+from waypost._protocol.destinations import full_host_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.http_methods import SAFE_METHODS
 from waypost._protocol.missing_sites import MissingSites
@@ -91,8 +92,8 @@ SCHEME: Final = "scheme"
 """The metadata key for the scheme of a provider's URL."""
 PATH: Final = "path"
 """The metadata key for the path of a provider's URL."""
-_MARKED_FOR: Final = "waypost_marked_for"
-"""The request extension with the origin of the provider that may receive the mark."""
+_PROVIDER: Final = "waypost_provider"
+"""The request extension with the origin of the provider that an attempt is sent to."""
 
 
 class RequestOptions(TypedDict, total=False):
@@ -498,7 +499,7 @@ class _Http:
             if self._clients is None:
                 context = DeferredContext(httpx2.create_ssl_context)
                 make = partial(httpx2.Client, cookies=CookieJar(), verify=context)
-                hooks = {"request": [_unmark_redirect]}
+                hooks = {"request": [_detach_redirect]}
                 no_reuse = httpx2.Limits(max_keepalive_connections=0)
                 self._clients = _Clients(
                     make(trust_env=False, event_hooks=hooks),
@@ -508,11 +509,11 @@ class _Http:
             return self._clients
 
 
-def _unmark_redirect(request: "httpx2.Request") -> None:
-    """Remove the mark from a request that a provider has redirected to another server."""
-    origin = request.extensions.get(_MARKED_FOR)
-    if not origin or origin == _origin(str(request.url)):
+def _detach_redirect(request: "httpx2.Request") -> None:
+    """Remove the service's TLS name and the mark from a redirect to another server."""
+    if request.extensions.get(_PROVIDER) in (None, _origin(str(request.url))):
         return
+    request.extensions = {**request.extensions, "sni_hostname": None}
     if others := with_lane(request.headers.pop(BAGGAGE_HEADER, ""), ""):
         request.headers[BAGGAGE_HEADER] = others
 
@@ -528,6 +529,8 @@ class _Choice(NamedTuple):
     """Whether a provider of another service has the same scheme, host and port."""
     key: AffinityKey | None
     picked_from: LiveService
+    tls_name: str
+    """The name that the certificate must have. A provider chooses the host in its URL."""
 
 
 class _ProviderCall(SyncCall["httpx2.Response"]):
@@ -556,7 +559,9 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         self._method, self._url, self._options, self.key = method, url, options, choice.key
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
-        self.needs_tls = url.startswith("https:")
+        self.needs_tls, self._tls_name = url.startswith("https:"), choice.tls_name
+        # An open connection may have been verified for the name of the other service.
+        self._may_reuse = not (self.needs_tls and choice.is_ambiguous)
         # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
         self._headers = headers = httpx2.Headers(options.get("headers"))
@@ -590,16 +595,16 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         if endpoint is not self._chosen:
             base = url_of(endpoint.instance)
             url = base.rstrip("/") + self._suffix if self._suffix else base
-        client = self._http.client(keep_alive=self.is_idempotent and len(self.tried) == 1)
+        keep_alive = self._may_reuse and self.is_idempotent and len(self.tried) == 1
+        client = self._http.client(keep_alive=keep_alive)
         self._has_sent = False
         options, instance = self._options.copy(), endpoint.instance
         options["headers"] = headers = self._library.Headers(self._headers)
         headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
         extensions: Mapping[str, Any] = options.get("extensions") or {}
         trace = partial(self._trace, extensions.get("trace"))
-        options["extensions"] = {**extensions, "trace": trace}
-        if self.mark is not None:
-            options["extensions"][_MARKED_FOR] = _origin(str(self._library.URL(url)))
+        options["extensions"] = {"sni_hostname": self._tls_name, **extensions, "trace": trace}
+        options["extensions"][_PROVIDER] = _origin(str(self._library.URL(url)))
         return client.request(self._method, url, **options)
 
     def _trace(self, callers_trace: Any, event: str, details: object) -> None:
@@ -737,7 +742,7 @@ class ServiceConsumer:
                 last.is_ambiguous or last.service.name != service.name
             )
             self._chosen[_origin(url)] = _Choice(
-                registry, service, endpoint, is_ambiguous, key, picked_from
+                registry, service, endpoint, is_ambiguous, key, picked_from, full_host_of(name)
             )
             if last is None and len(self._chosen) > CHOSEN_SPARE:
                 self._forget_oldest()
@@ -750,7 +755,7 @@ class ServiceConsumer:
         """Forget the oldest URL whose provider is gone, or the oldest of all if space is short."""
         gone = (
             origin
-            for origin, (_, _, endpoint, _, _, service) in self._chosen.items()
+            for origin, (_, _, endpoint, _, _, service, _) in self._chosen.items()
             if len(self._chosen) > CHOSEN_MAX
             or service.is_released
             or service.pool.find(endpoint.id) is not endpoint
@@ -783,6 +788,9 @@ class ServiceConsumer:
         If the provider is unreachable, the request goes to another provider of the service. An
         idempotent request is also retried after a broken connection, a timeout, or a status of 429
         or 5xx. With ``follow_redirects``, only idempotent requests are retried.
+
+        A provider with TLS needs a certificate for ``NAME.waypost``. To verify another name, pass
+        ``extensions={"sni_hostname": "orders.example.com"}``.
 
         Args:
             url: A URL from ``get_service_url``, optionally with a path or query appended. A URL on

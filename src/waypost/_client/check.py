@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from waypost._client.arguments import tuple_of
 from waypost._protocol import health_checks
-from waypost._protocol.destinations import destination_of, host_of
+from waypost._protocol.destinations import WantedPort, destination_of, full_host_of, host_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
 from waypost.errors import Invalid
@@ -26,7 +26,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     Set exactly one of ``http``, ``tcp``, ``grpc`` and ``mcp``, as in ``Check(http="/health")``,
     ``Check(tcp=True)`` or ``Check(grpc="/orders", interval=5)``. A target without a host uses
-    the same port, ``Host`` and TLS name as a call by name.
+    the same port and ``Host`` as a call by name. With TLS, it verifies the name ``NAME.waypost``.
 
     Attributes:
         http: The URL to request. "/path" uses the instance's host and port, and ":port/path" uses
@@ -148,13 +148,16 @@ def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
 
 def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> CheckDefinition:
     """Complete a relative target, so that a probe addresses the instance as a call does."""
-    to = destination_of(
-        instance, host_of(instance.service), "grpc" if check.kind == "grpc" else None
-    )
-    target, headers = check.target, check.headers
+    target, headers, called = check.target, check.headers, host_of(instance.service)
+    if target.startswith(":"):  # The registration does not say whether another port uses TLS.
+        instance = replace(instance, meta={}, ports={})
+    wanted: WantedPort = "grpc" if check.kind == "grpc" else None
+    to = destination_of(instance, called, wanted)
+    uses_tls |= to.uses_tls and check.kind != "tcp"
+    if uses_tls and called:
+        to = destination_of(instance, full_host_of(instance.service), wanted, needs_tls=True)
     if not target.startswith(":"):
         target = f":{to.port}{target}"
-        uses_tls |= to.uses_tls and check.kind != "tcp"
     target = url_host(to.host) + target
     name = to.name if uses_tls or (check.kind == "grpc" and not to.is_renamed) else ""
     if check.kind != "http":

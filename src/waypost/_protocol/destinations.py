@@ -1,8 +1,10 @@
 """Decide where a call or a health check connects, and by which name it addresses the instance.
 
 The port is the one that the caller asks for if the instance has it, and otherwise the main port.
-The name in ``Host`` and in TLS is the instance's host if that is a DNS name, and otherwise the
-service's name.
+
+TLS verifies the name that the caller used, because a server must not choose the name that proves
+its identity (RFC 9525, section 6.1.1). ``Host`` is that name too, except that a plaintext request
+to an instance with a DNS name has the instance's name, by which an ingress may route it.
 """
 
 import re
@@ -25,7 +27,7 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
         host: The IP address or DNS name to connect to.
         port: The port to connect to.
         uses_tls: Whether the connection uses TLS.
-        name: The name to send in the TLS handshake, and to verify the certificate for.
+        name: ``authority`` without its port. TLS verifies the certificate for this name.
         authority: The ``Host`` header, or the ``:authority`` of gRPC.
         is_renamed: Whether ``name`` differs from the called name. If not, the ``Host`` that a
             client library has derived from the URL is also correct.
@@ -49,10 +51,10 @@ def destination_of(
     name = host.lower().removesuffix(".")
     is_ip_address = ":" in host or host.replace(".", "").isdigit()
     has_tls |= needs_tls
-    if is_ip_address or name == called:
+    if has_tls or is_ip_address or name == called:
         return Destination(host, port, has_tls, called, called, False)
-    authority = name if port == (443 if has_tls else 80) else f"{name}:{port}"
-    return Destination(host, port, has_tls, name, authority, True)
+    authority = name if port == 80 else f"{name}:{port}"
+    return Destination(host, port, False, name, authority, True)
 
 
 def _port_of(instance: Instance, wanted: WantedPort) -> tuple[int, bool]:
@@ -68,6 +70,11 @@ def _port_of(instance: Instance, wanted: WantedPort) -> tuple[int, bool]:
 
 
 def host_of(service: str) -> str:
-    """Return the host by which consumers call a service, or "" if no URL can have it."""
-    host = dotted_name(split_lane(service.lower())[0]).removeprefix("/")
+    """Return the short host by which consumers call a service, or "" if no URL can have it."""
+    host = full_host_of(service).removesuffix(".waypost")
     return host if _DNS_NAME.fullmatch(host) else ""
+
+
+def full_host_of(service: str) -> str:
+    """Return a service's host under ".waypost", which is the name in its certificate."""
+    return dotted_name(split_lane(service.lower())[0]).removeprefix("/") + ".waypost"

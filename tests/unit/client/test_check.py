@@ -52,11 +52,12 @@ def test_check_has_the_destination_of_a_call(host: str, name: str) -> None:
     instance = waypost.Instance("orders", "a", host, 443, ports={"https": 443, "grpcs": 9})
     given = Check(http="/"), Check(grpc=True), Check(http="/", headers={"Host": "own"})
 
-    http, grpc, own = complete_checks(given, instance)
+    http, grpc, own, plain = complete_checks((*given, Check(http=":80/")), instance)
 
-    assert (http.target, http.headers) == (f"https://{host}:443/", {"host": name})
+    assert (http.target, http.headers) == (f"https://{host}:443/", {"host": "orders.waypost"})
     assert (grpc.target, grpc.tls) == (f"{host}:9", True)
-    assert http.tls_server_name == grpc.tls_server_name == name
+    assert http.tls_server_name == grpc.tls_server_name == "orders.waypost"
+    assert (plain.target, plain.headers) == (f"http://{host}:80/", {"host": name})
     assert own.headers == {"Host": "own"}
 
 

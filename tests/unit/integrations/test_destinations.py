@@ -5,12 +5,15 @@ import ssl
 from pathlib import Path
 
 import grpc
+import httpx2
 import pytest
 
 import waypost
 from tests.support.callers import CALLERS, caller
+from tests.support.grpc_replicas import grpc_replicas
 from tests.support.ports import free_port
 from tests.support.replicas import certified, replicas
+from waypost.simple import ServiceConsumer, ServiceRegistry
 
 pytestmark = pytest.mark.usefixtures("waypost_registry")
 EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
@@ -44,21 +47,86 @@ async def test_named_instance_keeps_the_headers_of_the_caller(name: str) -> None
     assert f"host: {own}\r" in redirected.text
 
 
-@EVERY_CALLER
-async def test_certificate_must_be_for_the_registered_name(name: str, tmp_path: Path) -> None:
-    ca, pem = certified("localhost", tmp_path)
+def serving(name: str, folder: Path) -> tuple[ssl.SSLContext, str]:
+    """Return a server's TLS context with a certificate for a name, and the file of its CA."""
+    ca, pem = certified(name, folder)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(pem)
+    return tls, str(ca)
+
+
+@EVERY_CALLER
+async def test_certificate_must_be_for_the_called_name(name: str, tmp_path: Path) -> None:
+    tls, ca = serving("orders.waypost", tmp_path)
     async with replicas(count=1, tls=tls) as servers, waypost.connect() as registry:
         port = servers.ports[0]
         await registry.register("orders", host="localhost", port=port, meta={"scheme": "https"})
-        await registry.register("billing", host="127.0.0.1", port=port)
-        async with caller(name, waypost.Balancer(registry), ca=str(ca)) as call:
-            assert (await call("GET", "http://orders/")).status == 200
-            assert (await call("GET", "https://orders/")).status == 200
+        await registry.register("billing", host="localhost", port=port)
+        async with caller(name, waypost.Balancer(registry), ca=ca) as call:
+            for scheme in "http", "https":
+                response = await call("GET", f"{scheme}://orders.waypost/")
+                assert "host: orders.waypost\r" in response.text
             # The open connection was verified for another name, so it must not be reused.
             with pytest.raises(Exception, match="match"):
-                await call("GET", "https://billing/")
+                await call("GET", "https://billing.waypost/")
+
+
+@EVERY_CALLER
+async def test_certificate_for_the_registered_host_is_refused(name: str, tmp_path: Path) -> None:
+    tls, ca = serving("localhost", tmp_path)
+    async with replicas(count=1, tls=tls) as servers:
+        balancer = waypost.Balancer(f"static:orders=localhost:{servers.ports[0]}")
+        async with caller(name, balancer, ca=ca) as call:
+            with pytest.raises(Exception, match="match"):
+                await call("GET", "https://orders.waypost/")
+
+
+@pytest.mark.parametrize(
+    ("subject", "chosen", "status"),
+    [
+        ("orders.waypost", "", "UNIMPLEMENTED"),
+        ("localhost", "", "UNAVAILABLE"),
+        ("localhost", "localhost", "UNIMPLEMENTED"),
+    ],
+)
+async def test_grpc_verifies_the_name_from_the_caller(
+    subject: str, chosen: str, status: str, tmp_path: Path
+) -> None:
+    ca, pem = (path.read_bytes() for path in certified(subject, tmp_path))
+    async with (
+        grpc_replicas(count=1, tls=grpc.ssl_server_credentials([(pem, pem)])) as servers,
+        waypost.grpc.aio.channel(
+            "orders.waypost",
+            waypost.Balancer(f"static:orders=localhost:{servers.ports[0]}"),
+            credentials=grpc.ssl_channel_credentials(ca),
+            options=[("grpc.ssl_target_name_override", chosen)] if chosen else [],
+        ) as channel,
+    ):
+        with pytest.raises(grpc.RpcError, match=status):
+            await channel.unary_unary("/shop.Orders/Missing")(b"")
+
+
+async def test_consumer_verifies_the_name_of_the_service(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls, ca = serving("orders.waypost", tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", ca)
+
+    def call(url: str, elsewhere: str) -> None:
+        with ServiceRegistry() as registry, ServiceConsumer("orders", registry) as consumer:
+            for name in "orders", "billing":
+                registry.register(name, url)
+            assert consumer.start().status_code == 200
+            servers.faults = [elsewhere]
+            with pytest.raises(httpx2.ConnectError, match="match"):
+                consumer.call_service(url, "POST", follow_redirects=True)
+            with pytest.raises(httpx2.ConnectError, match="match"):
+                consumer.call_service(consumer.get_service_url("billing"))
+            chosen = {"sni_hostname": "orders.waypost"}
+            assert consumer.call_service(url, extensions=chosen).status_code == 200
+
+    async with replicas(count=2, tls=tls) as servers:
+        await asyncio.to_thread(call, *(f"https://localhost:{port}" for port in servers.ports))
 
 
 @EVERY_CALLER
@@ -95,14 +163,11 @@ async def test_grpc_uses_the_port_named_grpc() -> None:
 
 @EVERY_CALLER
 async def test_redirect_of_a_named_instance_keeps_tls(name: str, tmp_path: Path) -> None:
-    ca, pem = certified("localhost", tmp_path)
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(pem)
-    async with replicas(count=1, tls=tls) as servers:
-        own = f"localhost:{servers.ports[0]}"
-        async with caller(name, waypost.Balancer(f"static:orders={own}"), ca=str(ca)) as call:
-            for host in (own, "orders"):
-                servers.faults = [f"http://{host}/next"]
-                response = await call("GET", "https://orders/", None, {"Authorization": "secret"})
-                assert response.text.startswith("get /next")
-                assert "authorization: secret" in response.text
+    tls, ca = serving("orders", tmp_path)
+    async with replicas("http://orders/next", count=1, tls=tls) as servers:
+        balancer = waypost.Balancer(f"static:orders=localhost:{servers.ports[0]}")
+        async with caller(name, balancer, ca=ca) as call:
+            response = await call("GET", "https://orders/", None, {"Authorization": "secret"})
+
+    assert response.text.startswith("get /next")
+    assert "authorization: secret" in response.text

@@ -1,7 +1,7 @@
 """The rules that decide when a call uses TLS.
 
 An attempt uses TLS if the URL requires it or the instance declares it. The certificate is
-verified with the caller's own settings, for the name that ``destination_of`` returns.
+verified with the caller's own settings, for the name that the caller used.
 """
 
 from contextlib import suppress
@@ -34,14 +34,13 @@ class TlsPicker:
 
 
 def as_called(location: str, destination: Destination, called_url: str) -> str:
-    """Point a redirect to the service if it points to the instance's own name.
+    """Point a redirect to the service if it points to a plaintext instance's own name.
 
     A server builds redirects from ``Host``. The client would drop its credentials for another host.
     """
     with suppress(ValueError):  # The client library reports a malformed URL.
         url, called = urlsplit(location), urlsplit(called_url)
-        is_upgrade = url.scheme == "https" and not destination.uses_tls
-        if url.netloc == destination.authority and not is_upgrade:
+        if url.netloc == destination.authority and url.scheme != "https":
             return url._replace(scheme=called.scheme, netloc=called.netloc).geturl()
     return location
 
