@@ -49,6 +49,7 @@ from waypost._client.namespace import verbatim
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
 from waypost._protocol.baggage import BAGGAGE_HEADER, with_lane
+from waypost._protocol.concealed import conceal
 from waypost._protocol.destinations import full_host_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.http_methods import SAFE_METHODS
@@ -158,7 +159,7 @@ class ServiceRegistry:
                 platform.
         """
         self._embedded: ServerThread | None = None
-        self.address = address or ""
+        self.address, address = address or "", conceal(address)
         if embedded:
             if address is not None:
                 raise Invalid(

@@ -13,6 +13,7 @@ from waypost._client.options import (
     connect_options,
 )
 from waypost._client.registry import Registry
+from waypost._protocol.concealed import conceal
 
 
 def connect(
@@ -58,6 +59,7 @@ def connect(
         Invalid: The address or the namespace is malformed, the address's file is unreadable, or a
             timeout is not positive.
     """
+    address = conceal(address)
     return Connector(
         connect_options(address, timeout, connect_timeout, cache_dir, report_traffic, namespace)
     )

@@ -524,7 +524,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
         WaypostError: The node rejected the handshake.
     """
     registry = None if origin.registry is None else origin.registry.present()
-    token, fingerprint = ("", "") if registry is None else (registry.token, registry.fingerprint)
+    fingerprint = "" if registry is None else registry.fingerprint
     jwt_file = None if registry is None else registry.jwt_file
     connection = Connection(address, origin)
     connection.registry = registry
@@ -536,7 +536,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
         async with _response_timeout(timeout_s):
             await connect_to_node(connection, addresses, address.port, fingerprint, tls_began.set)
             if jwt_file is None:
-                body = await _say_hello(connection, origin, token)
+                body = await _say_hello(connection, origin, registry.token if registry else "")
             else:
                 body = await _log_in(connection, origin, jwt_file)
         connection.welcome = wire.decode_welcome(body)
@@ -561,9 +561,10 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     return connection
 
 
-async def _say_hello(connection: Connection, origin: ClientOrigin, token: str) -> bytes:
+def _say_hello(connection: Connection, origin: ClientOrigin, token: str) -> asyncio.Future[bytes]:
+    """Start the handshake. A coroutine would put the token into the traceback of a refusal."""
     hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token, traffic=True)
-    return await connection.start_request(wire.HELLO, wire.encode(hello))
+    return connection.start_request(wire.HELLO, wire.encode(hello))
 
 
 async def _log_in(connection: Connection, origin: ClientOrigin, jwt_file: Path) -> bytes:

@@ -11,6 +11,7 @@ from waypost._client.application import SafeLogger
 from waypost._client.rng import random
 from waypost._client.tasks import start_task
 from waypost._protocol import wire
+from waypost._protocol.concealed import clearing_locals
 from waypost._protocol.credentials import (
     RENEWAL_GRACE_MS,
     validate_jwt_size,
@@ -50,8 +51,9 @@ class Login:
 
     async def log_in(self, connection: LoginConnection, file: Path) -> None:
         """Exchange the file's current JWT for a token. The node must already be verified."""
-        body = await connection.start_request(wire.LOGIN, wire.encode(_read_jwt(file)))
-        issued = wire.decode_login_token(body)
+        with clearing_locals():
+            response = connection.start_request(wire.LOGIN, wire.encode(_read_jwt(file)))
+        issued = wire.decode_login_token(await response)
         self.token = issued.token
         self._ends_at = asyncio.get_running_loop().time() + issued.left_ms / 1000
 

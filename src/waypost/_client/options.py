@@ -12,6 +12,7 @@ from waypost._client.application import SafeLogger
 from waypost._client.namespace import NamespaceSource, chosen_namespace
 from waypost._client.service_cache import directory_default
 from waypost._protocol.addresses import ADDRESS_DEFAULT, Address
+from waypost._protocol.concealed import clearing_locals, conceal, reveal
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.static_instances import is_static, parse_static
@@ -75,22 +76,24 @@ def connect_options(
     namespace: str | None = None,
 ) -> ConnectOptions:
     """Validate the arguments of ``connect``, and fill in the defaults from the environment."""
+    address = conceal(address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT)
     if timeout <= 0 or connect_timeout <= 0:
         raise Invalid(
             f"Both timeouts must be greater than 0, but timeout is {timeout:g} s and "
             f"connect_timeout is {connect_timeout:g} s.",
             field="timeout",
         )
-    address = address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
     namespace, source = chosen_namespace(namespace)
     qualify = partial(qualified, namespace=namespace or "")
     if overrides := os.environ.get(OVERRIDE_VARIABLE, "").strip():
         _check_overrides(overrides)
     registers = is_on(REGISTER_VARIABLE)
-    if is_static(address):
+    if is_static(reveal(address)):
+        with clearing_locals():
+            static = parse_static(reveal(address), qualify)
         return ConnectOptions(
             addresses=(),
-            static=parse_static(address, qualify),
+            static=static,
             overrides=overrides,
             registers=registers,
             reports_traffic=False,

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.addresses import Address, parse_addresses
+from waypost._protocol.concealed import clearing_locals, conceal, reveal
 from waypost._protocol.credentials import is_random, validate_token, without_misplaced_secret
 from waypost._protocol.static_instances import is_static
 from waypost.errors import Invalid, Unavailable, redacted
@@ -59,6 +60,10 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def __repr__(self) -> str:
         return f"ConnectionString({','.join(map(str, self.addresses))!r})"
 
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        """Replace msgspec's method, with which Rich would show every field."""
+        return [("addresses", self.addresses)]
+
     def present(self) -> "ConnectionString":
         """Return the up-to-date connection string.
 
@@ -83,7 +88,12 @@ def parse_connection_string(text: str) -> ConnectionString:
         Invalid: The string is malformed, or the file cannot be read.
         Unauthenticated: The token is truncated or mistyped.
     """
-    text = text.strip()
+    text = conceal(text)
+    with clearing_locals():
+        return _load(reveal(text).strip())
+
+
+def _load(text: str) -> ConnectionString:
     if not text.startswith("@"):
         return _parse(text.removeprefix(_VARIABLE))
     file = Path(text[1:])

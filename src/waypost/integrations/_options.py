@@ -5,6 +5,7 @@ from typing import Any, TypedDict, cast
 
 from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
 from waypost._client.check import Check, validate_checks
+from waypost._protocol.concealed import conceal
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.readiness import REASONS, is_readiness_url
 from waypost.errors import Invalid, did_you_mean
@@ -78,6 +79,12 @@ class HookOptions(ServeOptions, total=False):
     """
 
     port: int
+
+
+def conceal_registry(options: ServeOptions) -> None:
+    """Keep the token in a hook's own keyword arguments out of tracebacks."""
+    if "registry" in options:
+        options["registry"] = conceal(options["registry"])
 
 
 def validate_hook_options(options: HookOptions) -> None:

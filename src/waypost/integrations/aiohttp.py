@@ -27,7 +27,7 @@ from waypost._protocol.baggage import BAGGAGE_HEADER
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations._call_target import TARGET_HEADER
-from waypost.integrations._options import HookOptions
+from waypost.integrations._options import HookOptions, conceal_registry
 from waypost.integrations._outbound.aiohttp_connections import Attempt, Connector
 from waypost.integrations._outbound.aiohttp_internals import call_identity, total_timeout
 from waypost.integrations._outbound.async_call import AsyncCall
@@ -73,6 +73,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     from waypost.integrations._inbound.aiohttp_server import measure
     from waypost.integrations._inbound.async_server import AsyncServer
 
+    conceal_registry(options)
     server = AsyncServer(name, options)
 
     async def started(app: "web.Application") -> None:

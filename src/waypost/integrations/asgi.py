@@ -14,7 +14,7 @@ from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.mcp_server import OpenWork, OwnHosts
 from waypost.integrations._inbound.measured_apps import AppWrapper, MeasuredAsgi, is_callable_with
-from waypost.integrations._options import HookOptions
+from waypost.integrations._options import HookOptions, conceal_registry
 
 __all__ = ["HookOptions", "registered"]
 
@@ -41,6 +41,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: ``app`` is not an ASGI application, or an option is unknown.
     """
+    conceal_registry(options)
     server = AsyncServer(name, options)
     if not is_callable_with(app, "scope", "receive", "send"):
         raise TypeError(

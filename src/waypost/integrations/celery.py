@@ -9,10 +9,11 @@ from importlib import import_module
 from typing import Any, TypeVar, Unpack, cast
 
 from waypost._client.desired_state import PLACEHOLDER_PORT
+from waypost._protocol.concealed import conceal
 from waypost.integrations._celery_lanes import mark_published_tasks, serve_in_lane
 from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration
-from waypost.integrations._options import HookOptions, with_defaults
+from waypost.integrations._options import HookOptions, conceal_registry, with_defaults
 from waypost.integrations._outbound.balancer import Balancer, router_of
 from waypost.model import split_lane, validate_service
 
@@ -40,6 +41,7 @@ def sends_to(app: _App, name: str, *, registry: str | None = None) -> _App:
     Raises:
         Invalid: The service name is malformed.
     """
+    registry = conceal(registry)
     validate_service(name)
     mark_published_tasks(app, name, router_of(Balancer(registry)))
     return app
@@ -69,6 +71,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             uses eventlet.
         TypeError: An option is unknown.
     """
+    conceal_registry(options)
     signals = import_module("celery.signals")
     options = with_defaults(name, options)
     options.setdefault("port", PLACEHOLDER_PORT)

@@ -27,7 +27,7 @@ from waypost.integrations._inbound.server_registration import (
     registered_by_master,
 )
 from waypost.integrations._inbound.stop_signal import StopSignal
-from waypost.integrations._options import HookOptions, with_defaults
+from waypost.integrations._options import HookOptions, conceal_registry, with_defaults
 
 __all__ = ["HookOptions", "registered"]
 
@@ -56,6 +56,7 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
+    conceal_registry(options)
     meter = LoadMeter()
     registration = ServerRegistration(name, meter, with_defaults(name, options))
     name, detected = registration.name, registration.detected

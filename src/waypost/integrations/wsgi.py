@@ -39,7 +39,12 @@ from waypost.integrations._inbound.stop_signal import (
 )
 from waypost.integrations._inbound.uwsgi_server import register_uwsgi
 from waypost.integrations._inbound.workers import supervisor_id
-from waypost.integrations._options import HookOptions, check_options, with_defaults
+from waypost.integrations._options import (
+    HookOptions,
+    check_options,
+    conceal_registry,
+    with_defaults,
+)
 
 __all__ = ["HookOptions", "registered"]
 
@@ -78,6 +83,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         SystemExit: uWSGI has a configuration that cannot work. The message names the fix.
         TypeError: ``app`` is not a WSGI application, or an option is unknown.
     """
+    conceal_registry(options)
     check_options(options, HookOptions.__annotations__)
     if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
         raise TypeError(f"{app!r} is not a WSGI application. Use waypost.asgi.registered.")

@@ -1,20 +1,29 @@
-"""Tests that errors, logs and reprs contain no secrets."""
+"""Tests that errors, tracebacks, logs and reprs contain no secrets."""
 
 import ast
 import logging
+import pickle
 import re
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 
+import httpx
 import pytest
+from rich.pretty import pretty_repr
 
+import waypost
+from tests.support.nodes import LocalServer
 from tests.support.paths import ROOT
+from tests.support.secured import connection_string_for
 from waypost._cli.main import run
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import warn
+from waypost._client.connection import ClientOrigin, open_connection
 from waypost._client.login import _read_jwt
 from waypost._client.options import connect_options
-from waypost._protocol.connection_string import without_token
+from waypost._protocol.concealed import conceal, reveal
+from waypost._protocol.connection_string import parse_connection_string, without_token
 from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.identities import token_of
 from waypost._protocol.wire import LoginToken
@@ -30,6 +39,83 @@ REGISTRY = "127.0.0.1:8300#" + "0" * 32
 
 def reveals(text: str, secret: str) -> bool:
     return any(secret[at : at + 12] in text for at in range(len(secret) - 11))
+
+
+def locals_in(error: BaseException | None) -> str:
+    """Return the local variables of the package's frames, as Sentry and Rich would show them.
+
+    Rich 15 ignores the ``__repr__`` of a struct of msgspec 0.23, and of a long string.
+    """
+    if error is None:
+        return ""
+    shown = [
+        f"{value!r} {pretty_repr(value, max_string=80)}"
+        for frame, _ in traceback.walk_tb(error.__traceback__)
+        if frame.f_globals["__name__"].startswith("waypost")
+        for value in frame.f_locals.values()
+    ]
+    return "\n".join([*shown, locals_in(error.__cause__), locals_in(error.__context__)])
+
+
+@pytest.mark.parametrize("source", ["argument", "variable", "file"])
+@pytest.mark.parametrize(
+    "text", [f"{TOKEN}@{REGISTRY[:-1]}", f"{OWN_TOKEN}x@{REGISTRY}", f"static:a={TOKEN}@{REGISTRY}"]
+)
+def test_mistyped_connection_string_is_in_no_local_variable(
+    text: str, source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def call(address: str | None) -> None:
+        with httpx.Client(transport=waypost.httpx.Transport(waypost.Balancer(address))) as client:
+            client.get("http://orders.waypost/")
+
+    (file := tmp_path / "token").write_text(text)
+    monkeypatch.setenv("WAYPOST", text)
+    for use in waypost.connect, waypost.ServiceRegistry, call:
+        with pytest.raises(Invalid) as refused:
+            use({"argument": text, "file": f"@{file}"}.get(source))
+        shown = locals_in(refused.value)
+        assert not reveals(shown, TOKEN)
+        assert not reveals(shown, OWN_TOKEN)
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda text: waypost.connect(text, timeout=0),
+        lambda text: waypost.Balancer(text, max_attempts=0),
+        lambda text: waypost.instrument("", registry=text),
+        lambda text: waypost.asgi.registered(print, "", registry=text),
+        lambda text: waypost.wsgi.registered(print, "", registry=text),
+        lambda text: waypost.aiohttp.registered(None, "", registry=text),
+        lambda text: waypost.gunicorn.registered("", registry=text),
+        lambda text: waypost.celery.registered(None, "", registry=text),
+        lambda text: waypost.celery.sends_to(None, "", registry=text),
+        lambda text: waypost.grpc.serve(None, "", port=1, registry=text),
+        lambda text: waypost.grpc.aio.serve(None, "", port=1, registry=text).send(None),
+    ],
+)
+def test_error_in_another_argument_hides_the_token(use: Callable[[str], object]) -> None:
+    with pytest.raises((Invalid, AttributeError)) as refused:
+        use(f"{TOKEN}@{REGISTRY}")
+
+    assert "<connection string>" in locals_in(refused.value)
+    assert not reveals(locals_in(refused.value), TOKEN)
+
+
+@pytest.mark.parametrize("fault", ["token", "fingerprint"])
+async def test_failed_handshake_hides_the_token(server: LocalServer, fault: str) -> None:
+    text = connection_string_for(server, TOKEN)
+    registry = parse_connection_string(text if fault == "token" else text[:-32] + "0" * 32)
+    with pytest.raises(WaypostError) as refused:
+        await open_connection(registry.addresses[0], 30, ClientOrigin(registry))
+
+    assert not reveals(locals_in(refused.value), TOKEN)
+
+
+def test_concealed_strings_stay_distinct_and_can_be_pickled() -> None:
+    assert conceal("a") != conceal("b")
+    assert len({conceal("a"), conceal(conceal("a")), conceal("b")}) == 2
+    assert reveal(pickle.loads(pickle.dumps(conceal("a")))) == "a"
 
 
 @pytest.mark.parametrize("secret", [TOKEN, OWN_TOKEN, JWT])

@@ -38,9 +38,10 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
         TypeError: An option is unknown, or needs a name.
     """
     if name is not None or options:
-        from waypost.integrations._options import validate_hook_options
+        from waypost.integrations._options import conceal_registry, validate_hook_options
         from waypost.model import validate_service
 
+        conceal_registry(options)
         validate_hook_options(options)
         if name is not None:
             validate_service(name)

@@ -17,6 +17,7 @@ from waypost._client.namespace import NAMESPACE_VARIABLE
 from waypost._client.options import ADDRESS_VARIABLE, connect_options
 from waypost._client.os_threads import OsLock
 from waypost._client.service import LiveService
+from waypost._protocol.concealed import conceal
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS
 from waypost.errors import Invalid
 from waypost.integrations._outbound.call_request import KeyFunction
@@ -88,6 +89,7 @@ class Balancer:
             Invalid: The policy is unknown, only one of ``key`` and the "affinity" policy was
                 passed, a number is not positive, or a single string was passed instead of a list.
         """
+        registry = conceal(registry)
         validate_policy(policy)
         _validate_key(policy, key)
         numbers = {
@@ -210,7 +212,7 @@ class CallRouter(ServiceNames):
     def _client(self) -> ConsumerCore:
         registry = self._registry
         if registry is None or isinstance(registry, str):
-            return _shared.client(registry or os.environ.get(ADDRESS_VARIABLE, "")).get()
+            return _shared.client(registry or conceal(os.environ.get(ADDRESS_VARIABLE, ""))).get()
         # Only a program that has opened its own client loads the modules for providers.
         from waypost._client.blocking import current_core
 

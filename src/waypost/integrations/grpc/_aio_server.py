@@ -9,7 +9,7 @@ import grpc
 from waypost._client import signals
 from waypost.integrations._inbound.own_address import listener_on
 from waypost.integrations._inbound.server_registration import FINISH_S
-from waypost.integrations._options import ServeOptions
+from waypost.integrations._options import ServeOptions, conceal_registry
 from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
 from waypost.integrations.grpc._server_setup import prepare
@@ -43,6 +43,7 @@ async def serve(
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
+    conceal_registry(options)
     registration, _ = prepare(server, name, {**options, "port": port}, load, is_async=True)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()

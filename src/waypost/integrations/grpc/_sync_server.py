@@ -10,7 +10,7 @@ import grpc
 from waypost._client import signals
 from waypost.integrations._inbound.own_address import listener_on
 from waypost.integrations._inbound.server_registration import FINISH_S, LOOK_S
-from waypost.integrations._options import ServeOptions
+from waypost.integrations._options import ServeOptions, conceal_registry
 from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
 from waypost.integrations.grpc._server_setup import prepare
@@ -44,6 +44,7 @@ def serve(
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: ``server`` is a ``grpc.aio`` server, or an option is unknown.
     """
+    conceal_registry(options)
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
     registration, _ = prepare(server, name, {**options, "port": port}, load, is_async=False)
