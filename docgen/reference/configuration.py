@@ -10,13 +10,13 @@ from waypost._cli.serve.config import FILE
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE
 from waypost._client.options import (
-    ADDRESS_VARIABLE,
     OVERRIDE_VARIABLE,
     REGISTER_VARIABLE,
     TRAFFIC_VARIABLE,
     VERSION_VARIABLE,
     ZONE_VARIABLE,
 )
+from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
 from waypost.integrations._inbound.server_registration import HOST_VARIABLE
 

@@ -38,7 +38,10 @@ class Shop:
             # On a busy machine, pods without a request get too little CPU for 20 calls per second.
             "resources": {"requests": {"cpu": "20m"}},
             "env": [*container["env"], {"name": "PYTHONPATH", "value": "/code:/code/uvicorn.zip"}],
-            "volumeMounts": [{"name": "code", "mountPath": "/code"}],
+            "volumeMounts": [
+                *container.get("volumeMounts", ()),
+                {"name": "code", "mountPath": "/code"},
+            ],
         }
         volume = {"name": "code", "configMap": {"name": "code"}}
         return {"containers": [container | changes], "volumes": [volume]}
@@ -48,7 +51,8 @@ class Shop:
         manifest["spec"]["replicas"] = self.replicas
         pod = manifest["spec"]["template"]["spec"]
         command = "python -m uvicorn asgi:app --host 0.0.0.0 --no-access-log"
-        pod |= self._with_code(pod["containers"][0], command)
+        changes = self._with_code(pod["containers"][0], command)
+        pod |= changes | {"volumes": pod["volumes"] + changes["volumes"]}
         self.namespace.apply(manifest)
 
     def undo(self) -> None:

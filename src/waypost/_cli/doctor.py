@@ -25,7 +25,7 @@ from waypost._cli.terminal import sentence
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.extras import require_server
 from waypost._client.host_names import server_names, try_each
-from waypost._client.options import ADDRESS_VARIABLE
+from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._consensus.storage.files import open_file, sync_file, write_at
 from waypost._protocol import admin_wire, wire
 from waypost._protocol.addresses import Address, parse_addresses

@@ -11,6 +11,7 @@ import msgspec
 from waypost._client.application import SafeLogger
 from waypost._client.namespace import NamespaceSource, chosen_namespace
 from waypost._client.service_cache import directory_default
+from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.addresses import ADDRESS_DEFAULT, Address
 from waypost._protocol.concealed import clearing_locals, conceal, reveal
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
@@ -21,7 +22,6 @@ from waypost.model import Instance, qualified
 
 log = SafeLogger("waypost.client")
 
-ADDRESS_VARIABLE: Final = "WAYPOST"
 TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
 OVERRIDE_VARIABLE: Final = "WAYPOST_OVERRIDE"
 VERSION_VARIABLE: Final = "WAYPOST_VERSION"

@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._connection_files import read_connection_file
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.concealed import clearing_locals, conceal, reveal
 from waypost._protocol.credentials import is_random, validate_token, without_misplaced_secret
@@ -98,7 +99,7 @@ def _load(text: str) -> ConnectionString:
         return _parse(text.removeprefix(_VARIABLE))
     file = Path(text[1:])
     try:
-        found = _parse(file.read_text().strip().removeprefix(_VARIABLE))
+        found = _parse(read_connection_file(str(file)).strip().removeprefix(_VARIABLE))
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "not a text file"
         raise Invalid(

@@ -26,11 +26,12 @@ from waypost._cli.terminal import warn
 from waypost._client.lanes import LANE_VARIABLE
 from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
 from waypost._client.options import (
-    ADDRESS_VARIABLE,
     VERSION_VARIABLE,
     ZONE_VARIABLE,
     connect_options,
 )
+from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
+from waypost._protocol.connection_string import without_token
 from waypost.integrations._hook_messages import RECEIVER_VARIABLE
 from waypost.integrations._instrument.program import (
     ARGUMENTS_VARIABLE,
@@ -169,7 +170,7 @@ def run(
         if sys.platform != "win32" and python and python.find_server():
             connect_options(server)  # A hook would only log an invalid address.
             return _replace(command, env | {MAIN_VARIABLE: f"{os.getpid()} {service_of(name)}"})
-    provider.wrap(command, env | {ADDRESS_VARIABLE: server}, stop_signal, linger)
+    provider.wrap(command, {ADDRESS_VARIABLE: server} | env, stop_signal, linger)
     client_calls.log_warnings()
     code = client_calls.run(provider.run(server), f"register {name!r}", server)
     if sys.platform != "win32" and provider.fatal_signal:
@@ -183,10 +184,18 @@ def _environment(server: str, namespace: str | None, details: Mapping[str, Any])
     if namespace is not None:  # The program finds any other source by itself.
         env[NAMESPACE_VARIABLE] = namespace or NO_NAMESPACE
     if is_given("server"):  # The default would take precedence over the program's .env file.
-        env[ADDRESS_VARIABLE] = server
+        env[ADDRESS_VARIABLE] = _without_secret(server.strip())
     # An enclosing 'waypost run' may have set these variables.
     env[ARGUMENTS_VARIABLE] = env[RECEIVER_VARIABLE] = env[MAIN_VARIABLE] = ""
     return env | {"PYTHONPATH": python_path()}
+
+
+def _without_secret(server: str) -> str:
+    """Return the program's ``$WAYPOST``. Debug pages and error reports show the environment."""
+    if server.startswith("@"):
+        return f"@{Path(server[1:]).absolute()}"  # The program may change its directory.
+    has_token = without_token(server) != server.partition("#")[0] and not server.startswith("jwt:")
+    return in_private_file(server) if has_token else server
 
 
 def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:

@@ -9,6 +9,7 @@ import sys
 from time import monotonic
 from types import ModuleType
 
+from waypost._connection_files import ADDRESS_VARIABLE, retain_connection_file
 from waypost.integrations import _hook_messages
 from waypost.integrations._hook_messages import DATAGRAM_BYTES, Receiver
 from waypost.integrations._instrument import install_patches
@@ -43,6 +44,9 @@ def python_path() -> str:
 
 def instrument_program() -> None:
     """Instrument this process with the arguments that the command has validated."""
+    retain_connection_file()
+    if os.environ.get(ADDRESS_VARIABLE, "").startswith("@/proc/"):
+        install_on_import("subprocess", "waypost.integrations._instrument.subprocesses")
     install_on_import(_OPENTELEMETRY, __name__)
     if not (arguments := os.environ.get(ARGUMENTS_VARIABLE)):
         install_patches(None, {})

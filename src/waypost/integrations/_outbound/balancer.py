@@ -14,9 +14,10 @@ from waypost._client.consumer_core import ConsumerCore, open_consumer
 from waypost._client.fork_safe import ForkSafeClient
 from waypost._client.forks import after_fork
 from waypost._client.namespace import NAMESPACE_VARIABLE
-from waypost._client.options import ADDRESS_VARIABLE, connect_options
+from waypost._client.options import connect_options
 from waypost._client.os_threads import OsLock
 from waypost._client.service import LiveService
+from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.concealed import conceal
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS
 from waypost.errors import Invalid

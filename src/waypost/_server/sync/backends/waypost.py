@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._client.options import ADDRESS_VARIABLE
+from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol import provider_wire, wire
 from waypost._protocol.addresses import ADDRESS_DEFAULT, parse_addresses
 from waypost._protocol.commands import (
