@@ -65,7 +65,8 @@ VARIABLES = {
         "systemd's `$CACHE_DIRECTORY`, or `~/.cache`",
         (
             "Clients keep the last known instances in the subdirectory `waypost`. Without a "
-            "writable home, they use a private `waypost-UID` in `$TMPDIR` or `/tmp`."
+            "writable home, they use a private `waypost-UID` in `$TMPDIR` or `/tmp`. They "
+            "ignore a file that another user could have written."
         ),
     ),
 }

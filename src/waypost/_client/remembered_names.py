@@ -6,7 +6,6 @@ but only once namespaces or site names are in use. If the file is missing, no cr
 therefore known to have a namespace, and a new token can use the cache.
 """
 
-import os
 from base64 import urlsafe_b64decode
 from hashlib import blake2b
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._client.cache_files import open_cache_file, replace_cache_file
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.service_hosts import DEFAULT_SITE
 from waypost._protocol.wire import Welcome
@@ -79,18 +79,15 @@ class RememberedNames:
         content = _Content(
             latest.has_namespaces, dict(entries[-CREDENTIALS_MAX:]), latest.only_site
         )
-        beside = self._path.with_suffix(f".{os.getpid()}.tmp")
-        try:
-            beside.touch(mode=0o600)
-            beside.write_bytes(msgspec.msgpack.encode(content))
-            beside.replace(self._path)
-        finally:
-            beside.unlink(missing_ok=True)
+        replace_cache_file(self._path, msgspec.msgpack.encode(content))
         self._written = latest
 
     def _read(self) -> _Content | None:
+        if self._path is None:
+            return None
         try:
-            return None if self._path is None else _decode(self._path.read_bytes())
+            with open_cache_file(self._path) as file:
+                return _decode(file.read())
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError):

@@ -28,6 +28,7 @@ from typing import Final
 import msgspec
 
 from waypost._client.application import SafeLogger
+from waypost._client.cache_files import open_cache_file, replace_cache_file
 from waypost._client.os_threads import run_in_thread
 from waypost._client.remembered_names import RememberedNames
 from waypost._protocol.offers import serving
@@ -386,12 +387,13 @@ class ServiceCache:
             return None
         path = self._path(service)
         try:
-            content = path.read_bytes()
+            with open_cache_file(path) as file:
+                content = file.read()
             known = _decode(content)
         except FileNotFoundError:
             return None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            self._complain(f"Ignoring the unreadable cache file {path}: {error}")
+            self._complain(f"Ignoring the cache file {path}: {error}")
             return None
         if known.checksum != _checksum(content):
             self._complain(f"Ignoring the damaged cache file {path}.")
@@ -437,16 +439,12 @@ class ServiceCache:
             )
             path.unlink(missing_ok=True)
             return
-        beside = path.with_suffix(f".{os.getpid()}.tmp")
         try:
-            beside.touch(mode=0o600)  # Restrict access, as the data may be confidential.
-            beside.write_bytes(content)
             if path.is_dir():
                 path.rmdir()
-            beside.replace(path)
+            replace_cache_file(path, content)
         except OSError as error:
             self._complain(f"Cannot write the cache file {path}: {error}")
-            beside.unlink(missing_ok=True)
 
     def _prune(self, suffix: str) -> None:
         assert self._directory is not None

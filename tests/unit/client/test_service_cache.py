@@ -173,6 +173,32 @@ def test_default_directory_follows_xdg_cache_home(
     assert directory_default() == Path("/var/cache/orders/waypost")
 
 
+@pytest.mark.parametrize("fault", ["group", "others", "link", "pipe", "owner"])
+async def test_file_that_another_user_could_have_written_is_refused(
+    fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    await write_cache(tmp_path, "orders")
+    (file,) = tmp_path.iterdir()
+    if fault in ("group", "others"):
+        file.chmod(0o620 if fault == "group" else 0o602)
+    elif fault == "link":
+        file.symlink_to(file.rename(tmp_path / "other"))
+    elif fault == "pipe":
+        file.unlink()
+        os.mkfifo(file, 0o600)
+    elif os.geteuid() == 0:
+        os.chown(file, 1, 1)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+
+    assert ServiceCache(tmp_path, "r:1").recall("orders") is None
+    assert f"Ignoring the cache file {file}" in caplog.text
+
+    monkeypatch.undo()
+    await write_cache(tmp_path, "orders")
+    assert ServiceCache(tmp_path, "r:1").recall("orders")
+
+
 @pytest.mark.parametrize("fault", ["mode", "link", "owner"])
 async def test_user_without_home_uses_only_a_private_directory(
     fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -17,6 +17,7 @@ from zlib import crc32
 
 import msgspec
 
+from waypost._client.cache_files import open_cache_file
 from waypost._server.api.http_server.responses import Headers
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import account_at, tenant_of
@@ -283,7 +284,7 @@ def _load(file: Path) -> _Saved | None:
         for unfinished in file.parent.glob(f"{FILE}.{'[0-9a-f]' * 8}"):
             unfinished.unlink()
     try:
-        with file.open("rb") as stream:
+        with open_cache_file(file) as stream:
             checksum, content = stream.read(_CHECKSUM_BYTES), stream.read(2 * BYTES_MAX)
         if crc32(content).to_bytes(_CHECKSUM_BYTES) != checksum:
             raise msgspec.DecodeError("wrong checksum")

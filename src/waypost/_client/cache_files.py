@@ -1,0 +1,41 @@
+"""Reads and writes cache files in a directory that other users may be able to write to.
+
+A cache file decides where calls go during an outage, and its checksum only detects damage.
+"""
+
+import os
+import stat
+import sys
+from pathlib import Path
+from typing import BinaryIO
+
+
+def open_cache_file(path: Path) -> BinaryIO:
+    """Open a file for reading if only this user or root could have written it.
+
+    Raises:
+        OSError: The file cannot be opened, or cannot be trusted.
+    """
+    if sys.platform == "win32":  # The mode does not show who may write.
+        return path.open("rb")
+    # Check the open file, because its name can change hands. Opening a pipe would block.
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    status = os.fstat(descriptor)
+    is_private = status.st_uid in (0, os.geteuid()) and not status.st_mode & 0o022
+    if is_private and stat.S_ISREG(status.st_mode):
+        return os.fdopen(descriptor, "rb")
+    os.close(descriptor)
+    raise PermissionError(
+        "It is not a regular file that only this user can write. Give each user its own directory."
+    )
+
+
+def replace_cache_file(path: Path, content: bytes) -> None:
+    """Atomically replace a file with one that only this user can read. The file is not synced."""
+    temporary = path.with_suffix(f".{os.urandom(8).hex()}.tmp")
+    try:
+        with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.write(content)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
