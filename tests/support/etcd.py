@@ -89,6 +89,11 @@ class EtcdServer:
     def revision(self) -> int:
         return json.loads(self.ctl("get", "probe", "-w=json"))["header"]["revision"]
 
+    @property
+    def is_leader(self) -> bool:
+        status = json.loads(self.ctl("endpoint", "status", "-w=json"))[0]["Status"]
+        return status.get("leader") == status["header"]["member_id"]
+
     def kill(self) -> None:
         assert self._process is not None
         self._process.kill()
