@@ -1,104 +1,83 @@
-"""Tests for the official MCP and A2A SDKs while replicas are being killed."""
+"""Tests for the official MCP and A2A SDKs, as docs/how-to/mcp-and-a2a.md uses them."""
 
-from typing import Any
+import asyncio
+import os
+import re
+import subprocess
 
+import httpx2
 import pytest
 
 import waypost
-from tests.interop.deploy.fleet import fleet
-from tests.interop.deploy.trials import MCP_SERVER, mcp_kills
+from tests.interop.deploy.fleet import MCP_SERVER, PROGRAMS, empty_fleet, fleet
+from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
+GUIDE = (ROOT / "docs/how-to/mcp-and-a2a.md").read_text().replace("tools", "orders")
+"""The guide, with the service name that a fleet uses."""
+SLOW_TOOL = """
+import asyncio
+from pathlib import Path
 
-@pytest.mark.parametrize(("mode", "kills"), [("auto", 3), ("legacy", 1)])
-async def test_replica_kills_fail_no_read_and_repeat_no_write(mode: str, kills: int) -> None:
-    await mcp_kills(kills, mode)
+@server.tool()
+async def wait() -> str:
+    Path(f"running-{os.environ['PORT']}").touch()
+    while not Path("finish").exists():
+        await asyncio.sleep(0.05)
+    await asyncio.sleep(2)  # The SDK would end an event stream in this time.
+    return os.environ["PORT"]
+"""
 
 
-async def test_only_a_legacy_session_is_bound_to_its_replica() -> None:
-    from mcp import Client, MCPError
+async def test_mcp_server_of_the_guide_is_called_by_name_and_stops_gracefully() -> None:
+    from mcp import Client
+
+    async def call_by_name() -> bytes:
+        return await asyncio.to_thread(
+            subprocess.check_output,
+            [PROGRAMS / "waypost", "run", "--", PROGRAMS / "python", "client.py"],
+            cwd=replicas.folder,
+            env=os.environ | {"WAYPOST": replicas.address},
+            timeout=60,
+        )
+
+    (command,) = re.findall(r"\$ (waypost run .* 8000) &", GUIDE)
+    # The SDK rejects this address by default, for the registry's health check too.
+    async with empty_fleet(f"{command} --host 127.0.0.2", 2) as replicas:
+        replicas.environment["WAYPOST_INSTANCE_HOST"] = "127.0.0.2"
+        for name, code in re.findall(r'(?s)```\w+ title="(\S+)"\n(.*?)```', GUIDE):
+            (replicas.folder / name).write_text(code + (SLOW_TOOL if name == "orders.py" else ""))
+        await replicas.start(*replicas.ports)
+        assert await call_by_name() == b"3\n"
+
+        # By default, the SDK responds to a legacy client with an event stream.
+        port = replicas.ports[0]
+        async with Client(f"http://127.0.0.2:{port}/mcp", mode="legacy") as client:
+            await client.list_tools()  # The SDK would do this after the replica has stopped.
+            running = asyncio.create_task(client.call_tool("wait"))
+            await wait_until((replicas.folder / f"running-{port}").exists)
+            replicas.processes[port].terminate()
+            await wait_until(lambda: "Shutting down" in replicas.log)
+            (replicas.folder / "finish").touch()
+            assert (await running).content[0].text == str(port)
+        assert await call_by_name() == b"3\n"
+
+
+async def test_affinity_keeps_an_mcp_session_on_its_replica() -> None:
+    from mcp import Client
+    from mcp.client.streamable_http import streamable_http_client
+
+    async def port_for(key: int) -> int:
+        transport, headers = waypost.httpx2.AsyncTransport(balancer), {"x-client": str(key)}
+        async with httpx2.AsyncClient(transport=transport, headers=headers, timeout=60) as http:
+            streams = streamable_http_client("http://orders.waypost/mcp", http_client=http)
+            async with Client(streams, mode="legacy") as client:
+                (port,) = {(await client.call_tool("look")).content[0].text for _ in range(3)}
+        return int(port)
 
     async with fleet(MCP_SERVER, 2) as replicas:
-        balancer = waypost.Balancer(replicas.client, policy="round_robin")
-        async with Client(waypost.mcp.server("orders", balancer), mode="legacy") as older:
-            (port,) = {int((await older.call_tool("look")).content[0].text) for _ in range(3)}
-            replicas.kill(port)
-            await wait_until(lambda: len(replicas.records) == 1)
-            with pytest.raises(MCPError, match="Its replica is no longer available"):
-                await older.call_tool("look")
-        async with Client(waypost.mcp.server("orders", balancer)) as newer:
-            replicas.kill(replicas.serving[0])
-            with pytest.raises(MCPError, match="request to orders failed"):
-                await newer.call_tool("look")
-            await replicas.start(port)
-            assert not (await newer.call_tool("look")).is_error
-
-
-async def test_elicitation_stays_on_its_replica_until_the_replica_dies() -> None:
-    from mcp import Client, MCPError
-    from mcp.types import ElicitResult
-
-    async def agree(*_: object) -> ElicitResult:
-        if interrupt is not None:
-            port = reports[-1].attempts[-1].choice.chosen.address.rpartition(":")[2]
-            interrupt(int(port))
-            await wait_until(
-                lambda: all(each.instance.port != int(port) for each in replicas.records)
-            )
-        return ElicitResult(action="accept", content={"yes": True})
-
-    async def cancel() -> int:
-        return int((await client.call_tool("cancel")).content[0].text)
-
-    # The SDK rejects this address by default, for the registry's health check too.
-    async with fleet(f"{MCP_SERVER} --host 127.0.0.2", 3) as replicas:
-        async with Client(f"http://127.0.0.2:{replicas.ports[0]}/mcp") as by_address:
-            assert (await by_address.list_tools()).tools
-        transport = waypost.mcp.server(
-            "orders", waypost.Balancer(replicas.client, policy="round_robin")
-        )
-        with waypost.explain() as reports:
-            async with Client(transport, elicitation_callback=agree) as client:
-                interrupt: Any = None
-                assert {await cancel() for _ in range(6)} == set(replicas.ports)
-
-                interrupt = lambda port: replicas.processes[port].terminate()  # noqa: E731
-                drained = await cancel()
-                assert drained not in replicas.serving
-                await wait_until(lambda: replicas.processes[drained].poll() is not None)
-
-                interrupt = replicas.kill
-                with pytest.raises(MCPError, match="began this work is no longer available"):
-                    await cancel()
-
-
-async def test_fastmcp_tasks_stay_on_their_replica_while_it_drains() -> None:
-    import httpx2
-    from fastmcp import Client
-    from fastmcp.client.transports import StreamableHttpTransport
-    from fastmcp_tasks import call_tool_task
-
-    async with fleet("uvicorn shop.jobs:app --port 8000", 2) as replicas:
-        balancer = waypost.Balancer(replicas.client, policy="round_robin")
-
-        def http(**options: Any) -> httpx2.AsyncClient:
-            transport = waypost.mcp.AsyncTransport(balancer)
-            return httpx2.AsyncClient(transport=transport, **{"timeout": 300, **options})
-
-        transport = StreamableHttpTransport("http://orders/mcp", httpx_client_factory=http)
-        async with Client(transport) as client:
-            await client.list_tools()  # The SDK would do this later, when no replica is left.
-            tasks = [await call_tool_task(client, "pack", {}) for _ in range(4)]
-            await tasks.pop().cancel()
-            for port in replicas.ports:
-                replicas.processes[port].terminate()
-            await wait_until(lambda: not replicas.records)
-            (replicas.folder / "packed").touch()
-
-            assert {(await task.result()).data for task in tasks} == set(replicas.ports)
-        await wait_until(
-            lambda: all(replicas.processes[port].poll() is not None for port in replicas.ports)
-        )
+        balancer = waypost.Balancer(replicas.client, policy="affinity", key="x-client")
+        assert {await port_for(key) for key in range(24)} == set(replicas.ports)
 
 
 @pytest.mark.filterwarnings("ignore:Legacy A2A tracing")

@@ -5,8 +5,7 @@ import asyncio
 import httpx2
 import pytest
 
-from tests.interop.deploy.fleet import Fleet, fleet
-from tests.interop.deploy.trials import MCP_SERVER
+from tests.interop.deploy.fleet import MCP_SERVER, Fleet, fleet
 from tests.support.waiting import wait_until
 
 

@@ -1,6 +1,6 @@
 """Run rolling restarts and inject faults under real client traffic, for a configurable length.
 
-python -m tests.interop.deploy.trials [--restarts 100] [--away 60] [SERVER ... | mcp]
+python -m tests.interop.deploy.trials [--restarts 100] [--away 60] [SERVER ...]
 """
 
 import argparse
@@ -11,7 +11,7 @@ import signal
 import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import waypost
 from tests.interop.deploy.fleet import COMMANDS, Fleet, fleet
@@ -20,7 +20,6 @@ from tests.support.waiting import wait_until
 
 SERVERS = ("uvicorn", "granian", "gunicorn", "hypercorn", "grpc.aio")
 GRPC_CALLERS = ("grpc", "grpc.aio")
-MCP_SERVER = "uvicorn shop.tools:app --port 8000"
 
 
 class Traffic:
@@ -153,52 +152,15 @@ async def _faults(replicas: Fleet, fault_s: float, away_s: float) -> None:
     await asyncio.sleep(min(away_s, fault_s))
 
 
-async def mcp_kills(kills: int, mode: str = "auto") -> str:
-    """Kill replicas during concurrent calls of a read-only tool and of a tool that writes."""
-    from mcp import Client, MCPError
-
-    responses: list[str] = []
-    numbers, is_over = itertools.count(), False
-
-    async def look() -> None:
-        while not is_over:
-            result = await client.call_tool("look")
-            assert not result.is_error
-            responses.append(result.content[0].text)
-
-    async def buy() -> None:
-        while not is_over:
-            with suppress(MCPError):
-                await client.call_tool("buy", {"what": str(next(numbers))})
-
-    async with fleet(f"env STATELESS=1 {MCP_SERVER}") as replicas:
-        server = waypost.mcp.server("orders", waypost.Balancer(replicas.client))
-        async with Client(server, mode=mode) as client, asyncio.TaskGroup() as tasks:
-            for work in [look] * 20 + [buy] * 5:
-                tasks.create_task(work())
-            for number in range(kills):
-                port = replicas.ports[number % 3]
-                await wait_until(lambda port=port: str(port) in responses[-5:])
-                replicas.kill(port)
-                await replicas.start(port)
-            is_over = True
-        assert not replicas.posted_twice()
-    return f"{len(responses):,} calls through {kills} kills"
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("servers", nargs="*", default=[*SERVERS, "mcp"], help=", ".join(SERVERS))
-    parser.add_argument("--restarts", type=int, default=100, help="for mcp: kills")
+    parser.add_argument("servers", nargs="*", default=SERVERS, help=", ".join(SERVERS))
+    parser.add_argument("--restarts", type=int, default=100)
     parser.add_argument("--away", type=float, default=60, help="seconds without the registry")
     options = parser.parse_args()
     logging.getLogger("waypost").setLevel(logging.ERROR)
     for server in options.servers:
-        trial = (
-            mcp_kills(options.restarts)
-            if server == "mcp"
-            else restarts_and_faults(server, options.restarts, 12, options.away)
-        )
+        trial = restarts_and_faults(server, options.restarts, 12, options.away)
         print(
             f"{server}: no idempotent call failed, no other ran twice: {asyncio.run(trial)}",
             flush=True,

@@ -5,8 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.interop.deploy.fleet import fleet
-from tests.interop.deploy.trials import MCP_SERVER
+from tests.interop.deploy.fleet import MCP_SERVER, fleet
 from tests.support.downloads import from_npm, installed, python_with
 from tests.support.mcp_replicas import Scenario
 
