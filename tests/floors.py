@@ -92,16 +92,16 @@ STAGES = (
         ),
         # The first case expects the wording of a newer click, and the others need more libraries.
         keywords=(
-            "not (dedline or hook_admits_only_own_hosts or mocks_see_the_name or respx_matches"
+            "not (dedline or mocks_see_the_name or respx_matches"
             " or responses_matches or cassette_replays or calls_by_name_on_trio)"
         ),
         sync_backend="zookeeper",
         workers=4,
     ),
     Stage(
-        extras=("kubernetes", "mcp"),
-        tests=("tests/unit/integrations/test_mcp.py", "tests/interop/deploy/test_mcp_a2a.py"),
-        keywords="hook_admits_only_own_hosts or legacy_session_is_bound",
+        extras=("kubernetes",),
+        tests=("tests/unit/server/sync/test_kubernetes_ports.py",),
+        keywords="",
         sync_backend="kubernetes",
     ),
 )

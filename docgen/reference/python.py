@@ -45,9 +45,9 @@ PAGES = {
     ),
     "calling": Page(
         "Calling services",
-        "Load balancing, retries and tracing for HTTP, gRPC and MCP clients.",
+        "Load balancing, retries and tracing for HTTP and gRPC clients.",
         "Balancer lane current_lane explain CallReport AttemptReport CallRequest",
-        "httpx httpx2 requests urllib3 aiohttp grpc grpc.aio mcp otel",
+        "httpx httpx2 requests urllib3 aiohttp grpc grpc.aio otel",
     ),
     "simple": Page(
         "Simple API",

@@ -138,7 +138,6 @@ _INTEGRATIONS = (
     "gunicorn",
     "httpx",
     "httpx2",
-    "mcp",
     "otel",
     "requests",
     "urllib3",

@@ -60,7 +60,6 @@ from waypost.integrations import grpc as grpc
 from waypost.integrations import gunicorn as gunicorn
 from waypost.integrations import httpx as httpx
 from waypost.integrations import httpx2 as httpx2
-from waypost.integrations import mcp as mcp
 from waypost.integrations import otel as otel
 from waypost.integrations import requests as requests
 from waypost.integrations import urllib3 as urllib3

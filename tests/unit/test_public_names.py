@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 from waypost import errors
 
 HEAVY = ("httpx2", "starlette", "httptools", "asyncio", "msgspec", "rich", "click", "uvloop")
-HEAVY += ("aiohttp", "grpc", "httpx", "mcp", "opentelemetry", "requests", "urllib3")
+HEAVY += ("aiohttp", "grpc", "httpx", "opentelemetry", "requests", "urllib3")
 
 
 def test_importing_the_package_imports_nothing_heavy() -> None:

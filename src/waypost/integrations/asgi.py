@@ -12,7 +12,6 @@ from typing import Any, TypeVar, Unpack, cast
 
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.async_server import AsyncServer
-from waypost.integrations._inbound.mcp_server import OpenWork, OwnHosts
 from waypost.integrations._inbound.measured_apps import AppWrapper, MeasuredAsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry
 
@@ -64,16 +63,13 @@ def _is_sanic(app: object) -> bool:
 
 def _measured(app: Any, server: AsyncServer) -> MeasuredAsgi:
     """Wrap an application in the middleware that starts and stops its registration."""
-    name, options = server.registration.name, server.options
+    name = server.registration.name
     server.stop_signal.hold_hypercorn()
 
     def started_by_daphne() -> None:
         server.cancels_requests = True
         measured.start_without_lifespan()
 
-    if options.get("mcp") is not None or "mcp" in (options.get("meta") or {}):
-        app = work = OpenWork(OwnHosts(app, name, server.registration.host))
-        server.has_open_work = work.exists
     measured = MeasuredAsgi(app, name, server.meter, server.start, server.stop, server.prepare)
     if "daphne.server" in sys.modules:
         # Django projects may import Daphne under any server, but only Daphne runs the reactor.

@@ -155,7 +155,7 @@ def test_bundle_leaves_out_unused_libraries(tmp_path: Path) -> None:
             for name in ("waypost.integrations.grpc", "waypost._server")
         ),
     ]
-    unused = {"aiohttp", "anyio", "celery", "grpc", "httpx", "httpx2", "mcp", "requests", "sanic"}
+    unused = {"aiohttp", "anyio", "celery", "grpc", "httpx", "httpx2", "requests", "sanic"}
     assert not modules & unused
 
 

@@ -28,7 +28,6 @@ CALLS = [
     ("waypost.Balancer({})", "max_attempts=1", "max_attempt=1"),
     ("waypost.httpx.Transport({})", "http2=False", "htpp2=False"),
     ("waypost.httpx2.AsyncTransport({})", "verify=False", "verfy=False"),
-    ("waypost.mcp.AsyncTransport({})", "retries=1", "retry=1"),
     ("waypost.requests.Adapter({})", "pool_maxsize=1", "pool_max_size=1"),
     ("waypost.urllib3.PoolManager({})", "maxsize=1", "max_size=1"),
     ("waypost.Balancer({})", 'policy="round_robin"', 'policy="round-robin"'),

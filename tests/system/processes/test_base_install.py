@@ -32,7 +32,7 @@ import httpx2
 import waypost
 import waypost.integrations
 
-OPTIONAL = ("aiohttp", "grpc", "httpx", "mcp", "opentelemetry", "requests", "urllib3")
+OPTIONAL = ("aiohttp", "grpc", "httpx", "opentelemetry", "requests", "urllib3")
 for module in pkgutil.iter_modules(waypost.integrations.__path__):
     try:
         import_module(f"waypost.integrations.{module.name}")

@@ -124,17 +124,6 @@ async def test_burst_escapes_hung_instance() -> None:
                 await asyncio.gather(*(call("GET", URL) for _ in range(80)))
 
 
-async def test_mcp_read_escapes_hung_replica() -> None:
-    import httpx2
-
-    async with replicas("hangs") as servers:
-        transport = waypost.mcp.AsyncTransport(servers.balancer(hedge=0.1))
-        async with (
-            httpx2.AsyncClient(transport=transport, timeout=None) as client,
-        ):
-            assert (await client.post(URL, json={"method": "tools/list"})).status_code == 200
-
-
 async def test_copied_session_uploads_to_slow_reader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

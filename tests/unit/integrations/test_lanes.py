@@ -32,7 +32,7 @@ from waypost.testing._registry import TemporaryRegistry
 LANES = ("", "", "a", "a", "a", "b")
 """The lane of each instance in ``IDS``."""
 ORDINARY, LANE_A, LANE_B = set(IDS[:2]), set(IDS[2:5]), set(IDS[5:])
-RAISING = ("grpc", "grpc aio", "mcp")
+RAISING = ("grpc", "grpc aio")
 """The clients that raise an exception if the last attempt fails."""
 
 
@@ -124,7 +124,7 @@ async def test_every_attempt_stays_in_its_lane(name: str, registry: waypost.Regi
         with waypost.lane("b"):
             assert set(await send({"baggage": "waypost-lane=a"})) == LANE_B
             faults.append("500")
-            with pytest.raises((grpc.RpcError, OSError)) if name in RAISING else nullcontext():
+            with pytest.raises(grpc.RpcError) if name in RAISING else nullcontext():
                 assert set(await send()) == LANE_B
         with traced("b"):
             assert set(await send()) == LANE_B

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 import grpc
-import httpx2
 import pytest
 
 import waypost
@@ -18,10 +17,10 @@ from tests.support.waiting import wait_until
 from waypost.simple import ServiceConsumer, ServiceRegistry
 from waypost.testing._registry import TemporaryRegistry
 
-BALANCED = (*CALLERS, "grpc", "grpc aio", "mcp")
+BALANCED = (*CALLERS, "grpc", "grpc aio")
 ADAPTERS = (*BALANCED, "consumer")
 IDS = ("old-0", "old-1", "new-0", "new-1", "new-2", "next-0")
-URL, BODY = "http://orders/t.T/Get", b'{"id": 1, "method": "ping"}'
+URL, BODY = "http://orders/t.T/Get", b"tea"
 
 Send = Callable[..., Awaitable[list[str]]]
 """Takes the headers, and returns the ids of the instances that received an attempt."""
@@ -63,15 +62,6 @@ async def open_client(name: str, stack: AsyncExitStack, **options: Any) -> Any:
     if name == "grpc":
         get = stack.enter_context(waypost.grpc.channel("orders", balancer)).unary_unary("/t.T/Get")
         return lambda headers: asyncio.to_thread(get, BODY, metadata=[*headers.items()])
-    if name == "mcp":
-        client = httpx2.AsyncClient(transport=waypost.mcp.AsyncTransport(balancer), timeout=60)
-        await stack.enter_async_context(client)
-
-        async def post(headers: dict[str, str]) -> None:
-            if (response := await client.post(URL, content=BODY, headers=headers)).is_error:
-                raise OSError(response.text)
-
-        return post
     if name == "consumer":
         consumer = stack.enter_context(
             ServiceConsumer("orders", stack.enter_context(ServiceRegistry()))

@@ -33,8 +33,6 @@ class AsyncServer:
         cancels_requests: Whether the server cancels running requests when it receives SIGTERM. If
             so, the signal is delayed until the requests have finished.
         is_replaced: Whether a later hook for the same application and name takes precedence.
-        has_open_work: Returns True while clients need this process for further requests. If it is
-            set, the signal is delayed until it returns False.
     """
 
     def __init__(self, name: str, options: HookOptions) -> None:
@@ -44,15 +42,14 @@ class AsyncServer:
         self.registration.has_closed = has_closed
         self.stop_signal = StopSignal(self._drain)
         self.cancels_requests = self.is_replaced = False
-        self.has_open_work: Callable[[], bool] | None = None
-        self.options = options
+        self._options = options
         self._is_ready: Callable[[], bool] = lambda: True
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the arguments, so that a copy registers when it is served."""
         return (
             AsyncServer,
-            (self.registration.name, self.options),
+            (self.registration.name, self._options),
             {"is_replaced": self.is_replaced},
         )
 
@@ -79,7 +76,7 @@ class AsyncServer:
         ):
             return
         search = AddressSearch(
-            self.options.get("port"),
+            self._options.get("port"),
             registration.name,
             registration.host,
             "started",
@@ -114,9 +111,7 @@ class AsyncServer:
 
     def _drain(self) -> None:
         self.registration.stop(drain=True)
-        if self.has_open_work is not None:
-            finish_requests(self.has_open_work)
-        elif self.cancels_requests or self.stop_signal.is_fatal or is_hypercorn():
+        if self.cancels_requests or self.stop_signal.is_fatal or is_hypercorn():
             finish_requests(lambda: self.meter.has_requests)
 
 

@@ -299,10 +299,6 @@ class BalancedCall(ABC, Generic[_R]):
         """Return True if an attempt has failed while it waited for a free connection."""
         return False
 
-    def outcome_of(self, response: _R) -> Outcome:
-        """Return the outcome that the status of a response indicates."""
-        return outcome_of_status(getattr(response, self.status_field, 200))
-
     def rejection_in(self, started: StartedCall, response: _R) -> Exception | None:
         """Return the error that replaces a response with status 421 from another service's hook.
 

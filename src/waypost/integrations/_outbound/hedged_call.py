@@ -17,6 +17,7 @@ from time import monotonic, monotonic_ns
 from typing import Final, TypeVar
 
 from waypost._balance import Outcome, TrackedEndpoint
+from waypost._balance.outcome import outcome_of_status
 from waypost._client.service import StartedCall
 from waypost.integrations._outbound.balanced_call import REPORTS_POLL_S, BalancedCall
 from waypost.integrations._outbound.route import HEDGE_S_MIN
@@ -89,7 +90,7 @@ class HedgedCall(BalancedCall[_R]):
 
     def _outcome(self, result: _R | BaseException) -> Outcome:
         if not isinstance(result, BaseException):
-            return self.outcome_of(result)
+            return outcome_of_status(getattr(result, self.status_field, 200))
         if isinstance(result, Exception) and self.is_response(result):
             return self.classify(result)
         return "failed_after_sending"

@@ -7,7 +7,7 @@ be retried.
 
 import ssl
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from math import inf
@@ -152,7 +152,7 @@ class HttpxLibrary:
         self.no_body: Any = as_stream_of(module, _NoBody)()
 
 
-class TransportState(msgspec.Struct, frozen=True):
+class _TransportState(msgspec.Struct, frozen=True):
     """The state that a transport shares with the calls that it makes."""
 
     library: HttpxLibrary
@@ -203,7 +203,7 @@ class _AnyTransport:
         self._pools = InstancePools[Any](
             lambda instance, to: InstanceTransport(module, make(**direct), instance, to, http2)
         )
-        self._state = TransportState(self._library, self._router, self._pools)
+        self._state = _TransportState(self._library, self._router, self._pools)
 
     @cached_property
     def _plain_client(self) -> Any:
@@ -282,16 +282,9 @@ class _HttpxCall(BalancedCall[Any]):
     lookup_s: float | None = None
     """The time limit for the name lookup of the latest attempt."""
 
-    def __init__(
-        self, transport: TransportState, route: Route, request: Any, like: str = ""
-    ) -> None:
-        """Start a call.
-
-        If ``like`` is an HTTP method, that method is used instead of the request's actual method to
-        decide whether the request is safe to retry.
-        """
+    def __init__(self, transport: _TransportState, route: Route, request: Any) -> None:
         self.transport, self.request, self.library = transport, request, transport.library.module
-        router, method = transport.router, like or request.method
+        router, method = transport.router, request.method
         self._is_whole = isinstance(request.stream, self.library.ByteStream)
         self.needs_tls = request.url.scheme in TLS_SCHEMES
         is_idempotent = self._is_whole and (
@@ -405,7 +398,7 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
         response.close()
 
 
-class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
+class _AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
     async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
         pool, sent = self.addressed(endpoint, limit_s)
         if pool.needs_lookup:
@@ -519,14 +512,12 @@ class AsyncHttpxTransport(_AnyTransport):
         for pool in self._pools.take_unused():
             await pool.aclose()
         if mark is None:
-            response = await self._call(route, request)
+            response = await _AsyncHttpxCall(self._state, route, request).run()
         else:
             with mark:
-                response = await self._call(route, self._marked(request, mark))
+                marked = self._marked(request, mark)
+                response = await _AsyncHttpxCall(self._state, route, marked).run()
         return _keep_tls(url, response) if scheme == "https" else response
-
-    def _call(self, route: Route, request: Any) -> Awaitable[Any]:
-        return AsyncHttpxCall(self._state, route, request).run()
 
     async def aclose(self) -> None:
         """Close all connections."""

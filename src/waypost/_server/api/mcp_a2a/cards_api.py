@@ -1,7 +1,6 @@
 """Serve the server card of each MCP server and the agent card of each A2A agent."""
 
 from waypost._protocol.mcp_a2a.descriptions import DescriptionKind
-from waypost._protocol.mcp_a2a.mcp_messages import JsonRpc
 from waypost._server.api.http_server.app import Handler, Response
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request
@@ -38,7 +37,7 @@ class CardsApi(DirectoryApi):
 
         An MCP or A2A SDK that sends a call to the registry by mistake can then display the message.
         """
-        return JsonRpc().failure(message)
+        return {"jsonrpc": "2.0", "id": None, "error": {"code": -32000, "message": message}}
 
     async def _server_card(self, request: Request, name: str, version: str = "latest") -> Response:
         listing = await self._find(request, "mcp", name, version)
