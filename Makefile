@@ -18,11 +18,11 @@ PYTEST = $(SEEDED) -m pytest --numprocesses $(WORKERS) --dist loadgroup $(ONLY)
 WORKERS ?= 6
 # Forked workers share one collection of the tests, but forking is safe only on Linux.
 FORKED = $(SEEDED) -m pytest --forks=$(WORKERS) $(ONLY)
-# These plugins are slow to import. Only test-interop needs one of them, Schemathesis.
+# These plugins are slow to import. Only tests/interop needs one of them, Schemathesis.
 LIGHT = -p no:schemathesis -p no:faker -p no:anyio
 
 .PHONY: help demo demo-cluster demo-apis shop docs images
-.PHONY: test test-system test-interop test-kubernetes test-long test-all test-floors test-wine matrix prove bench dist lock format clean
+.PHONY: test test-kubernetes matrix prove bench dist lock format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## List the targets
@@ -107,48 +107,20 @@ images: $(STAMP)  ## Update the diagrams and screenshots of the docs (needs Grap
 	$(BIN)/python -m docgen.diagrams
 	$(BIN)/python -m tests.system.console.screenshots --docs docs/images
 
-test: $(VENV)/.tests  ## Run the unit tests, which need only Python (a few minutes)
+test: $(VENV)/.tests  ## Run the unit tests, which need only Python (5 to 10 minutes)
 	$(if $(filter Linux,$(shell uname)),$(FORKED),$(PYTEST)) $(LIGHT) tests/unit -m "not prove"
-
-# Many of these tests start several servers. With more workers, two cores make them time out.
-test-system test-interop: WORKERS = 4
-test-system: $(STAMP)  ## Test real nodes and clusters, with one third-party client per API
-ifdef ONLY
-	$(PYTEST) $(LIGHT) tests/system -m "not prove"
-else
-	$(PYTEST) $(LIGHT) tests/system -m "not prove" --ignore tests/system/deployment
-# The whole deployment needs both cores, or its consumers time out without any fault.
-	$(PYTEST) $(LIGHT) tests/system/deployment --numprocesses 1
-endif
-
-test-interop: $(STAMP) docs  ## Test with all other third-party programs
-	$(PYTEST) tests/interop -m "not prove"
 
 test-kubernetes: WORKERS = 4
 test-kubernetes: $(STAMP)  ## Test on a disposable cluster (TEST_KUBECONFIG=FILE TEST_IMAGE=NAME:TAG)
 	$(PYTEST) $(LIGHT) tests/kubernetes
-
-test-long: WORKERS = 2
-test-long: $(STAMP) $(VENV)/.shop  ## Run the long variants of the tests in all lanes
-	$(PYTEST) -m prove
-
-# Every target runs even if an earlier one fails, because a second run would take hours.
-test-all:  ## Run every test that works on Linux (about two hours)
-	$(MAKE) --keep-going test test-system test-interop test-long test-floors prove MINUTES=1
 
 matrix: MATRIX_VENV = $(VENV)/matrix-$(shell $(PYTHON) -c 'import platform; print(platform.python_version())')
 matrix:  ## Run the whole support matrix, and update docs/reference/support.md (PYTHON=python3)
 	$(MAKE) VENV=$(MATRIX_VENV) $(MATRIX_VENV)/.adapters
 	$(MATRIX_VENV)/bin/python -m tests.interop.deploy.matrix --record $(ONLY)
 
-test-floors: $(STAMP)  ## Test the base install, and the oldest version of every dependency
-	$(BIN)/python -m tests.floors
-
-test-wine: $(VENV)/.packaging  ## Test the README and the commands on a Windows CPython (needs Wine)
-	$(BIN)/python -m tests.system.platforms.wine $(ONLY)
-
 prove: $(STAMP) $(VENV)/.shop  ## Search for rare bugs (MINUTES=60)
-	$(BIN)/python -m tests.prove --minutes $(MINUTES)
+	$(SEEDED) -m tests.prove --minutes $(MINUTES)
 
 # GNU Make 3.81, which macOS ships, has no --output-sync.
 check: $(VENV)/.dev  ## Check formatting, lint, import layers, prose and types

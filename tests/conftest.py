@@ -1,4 +1,4 @@
-"""The pytest configuration that all lanes share."""
+"""The pytest configuration that all tests share."""
 
 import asyncio
 import gc
@@ -16,10 +16,12 @@ pytest_plugins = [
     "tests.support.network_guard.plugin",
     "tests.virtual.plugin",
     "tests.support.forked_workers",
+    "tests.support.cpu_times",
+    "tests.gate",
 ]
 
-LONGEST = "interop/dns/test_outage.py"
-"""This test waits for two minutes, so it starts first and overlaps with the others."""
+LONGEST = ("interop/dns/test_outage.py", "system/docs/test_tutorial.py")
+"""These tests wait for minutes, so they start first and overlap with the others."""
 ON_SERVER_LOOP = (
     "system/api",
     "system/docs/test_protocol.py",
@@ -36,7 +38,7 @@ ON_SERVER_LOOP = (
 """Tests that run on the server's event loop (uvloop). All others run on asyncio's."""
 _TESTS = Path(__file__).parent.as_posix()
 
-# A deadline per example would fail at random on a busy machine. The lanes always try the same
+# A deadline per example would fail at random on a busy machine. The tests always try the same
 # examples, so only a change can cause a failure. ``make prove`` tries new ones.
 settings.register_profile("waypost", deadline=None, max_examples=30, derandomize=True)
 settings.register_profile("explore", deadline=None, max_examples=300)
@@ -102,7 +104,7 @@ def _freeze_survivors() -> None:
     """Exclude everything that outlives a test module from garbage collection.
 
     Every async test ends with a full collection, which would otherwise become slower with each
-    import and test report, and take half of the lane's time.
+    import and test report, and take half of the run's time.
     """
     gc.collect()
     gc.freeze()
@@ -120,4 +122,4 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     names = Counter(item.nodeid for item in items)
     if twice := [name for name, count in names.items() if count > 1]:
         raise pytest.UsageError(f"parallel workers would run only one test of each name: {twice}")
-    items.sort(key=lambda item: not _entry_for(item.path, [LONGEST]))
+    items.sort(key=lambda item: not _entry_for(item.path, LONGEST))

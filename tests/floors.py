@@ -1,6 +1,6 @@
 """Test the base install, and the oldest version of every dependency that pyproject.toml allows.
 
-    make test-floors
+    .ci/full floors
 
 Waypost is installed into a clean environment. Each stage then installs the lower bounds of some
 extras and runs the tests that exercise them. There are several stages because some extras need

@@ -2,8 +2,9 @@
 
 The stages are mutation tests, the search on virtual time, cluster simulations, random walks of the
 consensus code, and a soak test that kills the leaders of a real cluster. Each stage gets a fixed
-share of the total time. A long run starts with new examples for the property tests and the API
-fuzzers. Every run also applies faults to the whole deployment, on Raft and on etcd.
+share of the total time. A long run starts with the tests that have the marker ``prove``, and with
+new examples for the property tests and the API fuzzers. Every run also applies faults to the whole
+deployment, on Raft and on etcd.
 """
 
 import argparse
@@ -55,6 +56,7 @@ PROOFS = (
 _PYTEST = ("-m", "pytest", "--numprocesses", "2")
 _NEW_EXAMPLES = (*_PYTEST, "--hypothesis-profile", "explore")
 LONG_STAGES = {
+    "long variants": (*_PYTEST, "--dist", "loadgroup", "-m", "prove"),
     "property tests": (*_NEW_EXAMPLES, "tests/unit", "tests/system", "-m", "hypothesis"),
     "API fuzzers": (
         *_NEW_EXAMPLES,
@@ -65,7 +67,7 @@ LONG_STAGES = {
 }
 """The stages with a fixed duration, and the arguments for Python that run them."""
 LONG_STAGES_FROM_MINUTES = 20
-"""Shorter runs skip ``LONG_STAGES``, which take over ten minutes."""
+"""Shorter runs skip ``LONG_STAGES``, which take over an hour."""
 SEEDS_PER_S = 10
 """The approximate simulation rate, used to convert a time budget into a number of seeds."""
 PAIRS_PER_HOUR = 40

@@ -1,6 +1,5 @@
-# Runs the README's example, the demo and the commands on real Linux, macOS and Windows,
-# 'make test' on every supported Python, and 'make test-kubernetes' on kind.
-# .ci/run has the complete checks for Linux.
+# Runs the gate on the oldest and the newest Python, and 'make test' on the others. Also runs the
+# README's example, the demo and the commands on macOS and Windows, and 'make test-kubernetes' on kind.
 name: Platforms
 
 on:
@@ -17,6 +16,21 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  gate:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.15"]
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    container:
+      image: python:${{ matrix.python }}  # Debian, as root
+      options: --privileged --init  # Some tests create network namespaces, or leave orphans to PID 1.
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$PWD"
+      - run: .ci/run
+
   laptop:
     strategy:
       fail-fast: false
@@ -45,11 +59,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {os: ubuntu-latest, python: "3.11", targets: check test}
           - {os: ubuntu-latest, python: "3.12", targets: test}
           - {os: ubuntu-latest, python: "3.13", targets: test}
           - {os: ubuntu-latest, python: "3.14", targets: test}
-          - {os: ubuntu-latest, python: "3.15", targets: test}
           - {os: macos-latest, python: "3.15", targets: help demo}  # with GNU Make 3.81 and the BSD tools
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30

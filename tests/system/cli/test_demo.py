@@ -55,8 +55,9 @@ def demo_processes(cli: Cli) -> dict[int, str]:
             "Write pause when switching from raft to paxos",
             marks=pytest.mark.prove,
         ),
-        pytest.param(APIS_DEMO, "Drain: fastest and slowest API", marks=pytest.mark.prove),
+        (APIS_DEMO, "Drain: fastest and slowest API"),
     ],
+    ids=["default", "cluster", "apis"],
 )
 def test_demo_passes_and_cleans_up(
     cli: Cli, tmp_path: Path, command: list[str], measured: str

@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 from tests.support.processes import Process
 
 # The tutorial waits for two rollouts and an alert, which takes about three minutes.
-pytestmark = [pytest.mark.prove, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 TUTORIAL = (ROOT / "docs/tutorials/quickstart.md").read_text()
 SECURED_NODE = """

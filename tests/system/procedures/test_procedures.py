@@ -35,7 +35,7 @@ ELSEWHERE = {
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
 }
 SLOW = {"alerts", "upkeep"}
-"""The scenarios that only ``make test-long`` runs."""
+"""The scenarios that only ``make prove`` runs."""
 TRIAL = "docs/how-to/cluster.md"
 """The guide that can be tried on one machine."""
 

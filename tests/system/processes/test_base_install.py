@@ -1,6 +1,6 @@
 """The client and its commands work without the server's dependencies and without Unix-only APIs.
 
-``make test-floors`` also runs these tests with a real base install, named by ``BASE_PYTHON``.
+``.ci/full floors`` also runs these tests with a real base install, named by ``BASE_PYTHON``.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Tests that mocks, cassettes and hooks see the URL that the application has called.
 
-Each test imports its mock library itself, because 'make test-floors' does not install them.
+Each test imports its mock library itself, because '.ci/full floors' does not install them.
 """
 
 from importlib import import_module

@@ -207,7 +207,7 @@ async def test_used_session_can_be_copied_with_its_retries() -> None:
 
 
 async def test_mocks_see_the_name_and_leave_the_patch() -> None:
-    # 'make test-floors' runs the other tests of this module without these libraries.
+    # '.ci/full floors' runs the other tests of this module without these libraries.
     responses, respx = map(import_module, ("responses", "respx"))
 
     def call() -> list[str]:

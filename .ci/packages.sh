@@ -1,0 +1,50 @@
+# shellcheck shell=bash
+# The Debian packages of the tests. Each entry is PROGRAM=PACKAGE or FILE=PACKAGE.
+
+gate_packages=(
+  chromium=chromium      # the console
+  curl=curl              # the examples in the docs
+  dig=bind9-dnsutils     # a DNS client
+  etcd=etcd-server       # the etcd engine
+  etcdctl=etcd-client    # inspects the keys in etcd
+  ip=iproute2            # network namespaces
+  make=make
+  prometheus=prometheus  # discovery and alerts
+)
+
+full_packages=(
+  cc=gcc                     # the library that injects disk faults
+  dnsperf=dnsperf            # a DNS client, like the next three
+  haproxy=haproxy
+  kdig=knot-dnsutils
+  nginx=nginx-light
+  faketime=faketime          # nodes with skewed clocks
+  go=golang-go               # the Nacos Go client
+  javac=default-jdk-headless # the Eureka and Nacos Java clients
+  mvn=maven
+  nft=nftables               # the network faults of the whole deployment
+  node=nodejs                # grpc-js and eureka-js-client
+  npm=npm
+  openssl=openssl            # certificates for etcd with TLS
+  ps=procps                  # lists a server's workers
+  redis-server=redis-server  # Celery's broker
+  systemd-analyze=systemd    # the unit in docs/how-to/deploy-services.md
+  vde_plug=vdeplug           # delayed links between sites
+  wirefilter=vde-wirefilter
+  /usr/share/java/zookeeper.jar=zookeeper
+)
+
+wine_packages=(wine=wine /usr/lib/wine/wine64=wine64 x86_64-w64-mingw32-ld=binutils-mingw-w64-x86-64)
+
+install_missing() {
+  local entry missing=()
+  for entry in "$@"; do
+    command -v "${entry%=*}" >/dev/null || [[ $entry == /* && -e ${entry%=*} ]] || missing+=("${entry#*=}")
+  done
+  python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+  if ((${#missing[@]})); then
+    echo "Installing ${missing[*]}"
+    apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+  fi
+}

@@ -1,0 +1,103 @@
+"""Pytest plugin that gives the marker ``gate`` to the system and interop tests of ``.ci/run``.
+
+The gate has every test on virtual time, and the tests below. Each test with real processes costs
+time and can fail on a busy machine, so list only one for each thing that users run. It must not
+download anything.
+"""
+
+from typing import Final
+
+import pytest
+
+_SERVERS: Final = (
+    "uvicorn", "uvicorn-workers", "gunicorn", "gunicorn-gevent", "gunicorn-uvicorn", "granian",
+    "granian-wsgi", "hypercorn", "hypercorn-trio", "aiohttp", "grpcio", "grpcio-aio",
+    "Flask-reload", "Django-reload",
+)  # fmt: skip
+
+TESTS: Final[dict[str, tuple[str, ...]]] = {
+    # The tutorial
+    "system/docs/test_tutorial.py": (
+        "test_tutorial_rolls_back_and_alerts_without_a_failed_call",
+        "test_chinese_tutorial_has_the_same_steps",
+    ),
+    # Servers and clients under 'waypost run'
+    "interop/deploy/test_instrumented_servers.py": (
+        *(f"test_server_registers_reports_and_drains[{name}-command]" for name in _SERVERS),
+        "test_celery_worker_is_registered",
+        "test_spawned_workers_inherit_the_call",
+    ),
+    "interop/libraries/test_clients_under_run.py": (),
+    "system/integrations/test_lanes.py": (
+        "test_hook_responds_only_to_reads_of_the_readiness_path",
+        "test_hook_registers_in_its_lane_and_marks_each_request[uwsgi]",
+    ),
+    "system/cli/test_run_token.py": (
+        "test_descendant_logs_in_without_a_token_in_its_environment[orphan]",
+        "test_gunicorn_worker_of_another_user_logs_in[False]",
+    ),
+    # The wrapper
+    "system/cli/test_wrapper.py": (
+        "test_listening_program_is_registered_once_it_accepts",
+        "test_ctrl_c_is_delivered_once_after_the_drain",
+        "test_killing_the_wrapper_ends_the_program[workers]",
+    ),
+    # The README and the console
+    "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged[linux]",),
+    "system/console/test_login.py": ("test_viewer_sees_every_view_behind_a_proxy",),
+    # The second demo runs real clients of DNS, Consul, Eureka, Nacos, xDS and MCP.
+    "system/cli/test_demo.py": (
+        "test_demo_passes_and_cleans_up[default]",
+        "test_demo_passes_and_cleans_up[apis]",
+    ),
+    "system/api/test_rest_docs.py": ("test_examples_for_a_secured_registry",),
+    "system/clients/test_secured.py": (
+        "test_prometheus_discovers_only_granted_services",
+        "test_grpc_authenticates_with_a_certificate",
+    ),
+    # A killed leader on each engine, and a restore
+    "system/processes/test_cluster.py": (
+        "test_acknowledged_writes_survive_leader_failure",
+        "test_acknowledged_writes_survive_the_loss_of_the_etcd_leader",
+    ),
+    "system/processes/test_durability.py": (
+        "test_kill_under_load_keeps_exactly_the_accepted_writes",
+    ),
+    "system/cli/test_snapshot.py": ("test_restored_snapshot_starts_a_new_cluster",),
+    # Checks of the docs, which start no process
+    "system/docs/test_pages.py": (
+        "test_links_lead_to_existing_pages_and_headings",
+        "test_every_threat_names_an_existing_test",
+    ),
+    "system/docs/test_papers.py": (),
+    "system/docs/test_readme.py": (),
+    "system/docs/test_real_clients.py": (),
+    "system/docs/test_support_page.py": (),
+}
+"""The tests of each file, or () for all of them. A name without parameters selects every case."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--check-gate", action="store_true", help="Fail unless all tests in tests/gate.py exist."
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "gate: runs in .ci/run; see tests/gate.py")
+
+
+@pytest.hookimpl(tryfirst=True)  # The option -m must see the marker.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    listed = {(file, name) for file, names in TESTS.items() for name in names or ("",)}
+    missing = listed.copy()
+    for item in items:
+        file = item.nodeid.partition("::")[0].removeprefix("tests/")
+        if file.startswith("unit/") or item.get_closest_marker("prove"):
+            continue
+        entries = listed & {(file, name) for name in ("", item.name, item.name.partition("[")[0])}
+        missing -= entries
+        if entries or item.get_closest_marker("virtual_time"):
+            item.add_marker("gate")
+    if missing and config.option.check_gate:
+        raise pytest.UsageError(f"The gate lacks {sorted(missing)}. Update tests/gate.py.")
