@@ -44,7 +44,8 @@ restarts. A row is **supported** if:
 
 A row is **refused** if the server exits at startup with an error that explains the problem.
 
-CI runs a sample of the rows. `make matrix PYTHON=python3.x` runs all rows and updates this page.
+CI starts each patched server under `waypost run`, but does not run these rows.
+`make matrix PYTHON=python3.x` runs all rows and updates this page.
 
 ## Servers
 
