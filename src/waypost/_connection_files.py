@@ -75,7 +75,8 @@ def inherited_descriptor(path: str) -> int | None:
 def retain_connection_file() -> None:
     """Read the file in ``$WAYPOST`` before this process can lose access to it.
 
-    If child processes could not both open and inherit a private file, replace it with a copy.
+    Child processes need the path or the descriptor of a private file. If this process has lost
+    either of them, it creates its own copy.
     """
     if not os.environ.get(ADDRESS_VARIABLE, "").startswith("@"):
         return

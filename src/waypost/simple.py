@@ -159,7 +159,8 @@ class ServiceRegistry:
                 platform.
         """
         self._embedded: ServerThread | None = None
-        self.address, address = address or "", conceal(address)
+        self.address = address or ""
+        address = conceal(address)
         if embedded:
             if address is not None:
                 raise Invalid(
@@ -715,7 +716,8 @@ class ServiceConsumer:
             key: The key for the "affinity" policy. Equal keys get the same provider.
 
         Returns:
-            The base URL of the provider, to pass to ``call_service``.
+            The base URL of the provider, to pass to ``call_service``. The provider has chosen its
+            scheme and host. To require TLS, call ``https://NAME.waypost`` instead.
 
         Raises:
             Invalid: The service name is missing or malformed, or the policy does not use a key.
@@ -756,10 +758,10 @@ class ServiceConsumer:
         """Forget the oldest URL whose provider is gone, or the oldest of all if space is short."""
         gone = (
             origin
-            for origin, (_, _, endpoint, _, _, service, _) in self._chosen.items()
+            for origin, choice in self._chosen.items()
             if len(self._chosen) > CHOSEN_MAX
-            or service.is_released
-            or service.pool.find(endpoint.id) is not endpoint
+            or choice.picked_from.is_released
+            or choice.picked_from.pool.find(choice.endpoint.id) is not choice.endpoint
         )
         self._chosen.pop(next(gone, ""), None)
 
@@ -790,7 +792,8 @@ class ServiceConsumer:
         idempotent request is also retried after a broken connection, a timeout, or a status of 429
         or 5xx. With ``follow_redirects``, only idempotent requests are retried.
 
-        A provider with TLS needs a certificate for ``NAME.waypost``. To verify another name, pass
+        A provider with TLS needs a certificate for ``NAME.waypost``, where NAME is the service for
+        which this consumer last returned the provider's address. To verify another name, pass
         ``extensions={"sni_hostname": "orders.example.com"}``.
 
         Args:

@@ -18,7 +18,7 @@ def open_cache_file(path: Path) -> BinaryIO:
     """
     if sys.platform == "win32":  # The mode does not show who may write.
         return path.open("rb")
-    # Check the open file, because its name can change hands. Opening a pipe would block.
+    # Check the open file, because another user could replace the path. A pipe must not block.
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     status = os.fstat(descriptor)
     is_private = status.st_uid in (0, os.geteuid()) and not status.st_mode & 0o022
@@ -26,7 +26,7 @@ def open_cache_file(path: Path) -> BinaryIO:
         return os.fdopen(descriptor, "rb")
     os.close(descriptor)
     raise PermissionError(
-        "It is not a regular file that only this user can write. Give each user its own directory."
+        "Another user could have written the file. Give each user its own cache directory."
     )
 
 

@@ -102,9 +102,14 @@ def _load(text: str) -> ConnectionString:
         found = _parse(read_connection_file(str(file)).strip().removeprefix(_VARIABLE))
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "not a text file"
+        fix = "It should contain the connection string printed by 'waypost allow'."
+        if text.startswith("@/proc/"):
+            fix = (
+                "This process has lost the private file of 'waypost run'. Save the token in a file "
+                "that it can read, and set WAYPOST=@FILE."
+            )
         raise Invalid(
-            f"The file {without_misplaced_secret(str(file))} cannot be read ({why}). It should "
-            "contain the connection string printed by 'waypost allow'.",
+            f"The file {without_misplaced_secret(str(file))} cannot be read ({why}). {fix}",
             field="address",
         ) from None
     return msgspec.structs.replace(found, file=file)
@@ -124,6 +129,11 @@ def without_token(text: str) -> str:
         return without_misplaced_secret(redacted(text))
     shown = text.rpartition("@")[2].partition("#")[0]
     return redacted(",".join("..." if is_random(each) else each for each in shown.split(",")))
+
+
+def may_have_token(text: str) -> bool:
+    """Return True if a connection string, even a malformed one, appears to contain a token."""
+    return not text.startswith(_JWT) and without_token(text) != text.partition("#")[0]
 
 
 def _parse(text: str) -> ConnectionString:

@@ -316,9 +316,7 @@ async def retained_after_90_clients(native: NativeHarness, good: Peer) -> Counte
     for _ in range(INDEX_MS // 1_000):
         await native.advance(1)
         await good.fence()
-    await asyncio.sleep(
-        LINGER_S
-    )  # A timer holds each transport that was hung up.
+    await asyncio.sleep(LINGER_S)  # A timer holds each transport that was hung up.
     gc.collect()
     # The history keeps every write up to its limit. Plain containers count toward their tables.
     ignored = EntryChanges, dict, list, tuple

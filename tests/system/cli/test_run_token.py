@@ -30,10 +30,16 @@ def report():
     print(outcome(), flush=True)
 
 
-def daemonize():
+def outlive_parent():
     if os.fork():
         os._exit(0)
+    while os.path.exists(os.environ["WAYPOST"][1:]):
+        time.sleep(0.05)
+
+
+def restart():
     os.closerange(3, 1024)
+    os.execv(sys.executable, CHILD)
 
 
 def app(_, respond):
@@ -69,7 +75,8 @@ def token(staging: Staging) -> str:
         pytest.param("--", "subprocess.run(CHILD)", id="child"),
         pytest.param("--", SPAWN, id="spawned"),
         pytest.param("--", f"subprocess.Popen({AFTER_PARENT})", id="orphan"),
-        pytest.param("--", "daemonize(); os.execv(sys.executable, CHILD)", id="daemon"),
+        pytest.param("--", "outlive_parent(); restart()", id="daemon"),
+        pytest.param("--", f"outlive_parent(); {SPAWN}", id="spawned-by-orphan"),
         pytest.param("job --", "report()", id="wrapper"),
         pytest.param(f"job -- {AS_NOBODY}", SPAWN, id="other-user", marks=needs_root),
     ],

@@ -31,7 +31,7 @@ from waypost._client.options import (
     connect_options,
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
-from waypost._protocol.connection_string import without_token
+from waypost._protocol.connection_string import may_have_token
 from waypost.integrations._hook_messages import RECEIVER_VARIABLE
 from waypost.integrations._instrument.program import (
     ARGUMENTS_VARIABLE,
@@ -194,8 +194,7 @@ def _without_secret(server: str) -> str:
     """Return the program's ``$WAYPOST``. Debug pages and error reports show the environment."""
     if server.startswith("@"):
         return f"@{Path(server[1:]).absolute()}"  # The program may change its directory.
-    has_token = without_token(server) != server.partition("#")[0] and not server.startswith("jwt:")
-    return in_private_file(server) if has_token else server
+    return in_private_file(server) if may_have_token(server) else server
 
 
 def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:

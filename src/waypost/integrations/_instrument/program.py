@@ -46,7 +46,8 @@ def instrument_program() -> None:
     """Instrument this process with the arguments that the command has validated."""
     retain_connection_file()
     if os.environ.get(ADDRESS_VARIABLE, "").startswith("@/proc/"):
-        install_on_import("subprocess", "waypost.integrations._instrument.subprocesses")
+        for library in "subprocess", "multiprocessing.util":
+            install_on_import(library, "waypost.integrations._instrument.subprocesses")
     install_on_import(_OPENTELEMETRY, __name__)
     if not (arguments := os.environ.get(ARGUMENTS_VARIABLE)):
         install_patches(None, {})

@@ -4,6 +4,7 @@ Such a process cannot open the file's path if it has another user, or outlives t
 """
 
 import os
+from collections.abc import Mapping
 from functools import wraps
 from typing import Any, Final
 
@@ -18,15 +19,32 @@ _CLOSE_FDS_INDEX: Final = 7
 
 
 def install(module: Any) -> None:
+    (_patch_subprocess if module.__name__ == "subprocess" else _patch_multiprocessing)(module)
+
+
+def _descriptors_for(env: Mapping[str, object]) -> list[int]:
+    descriptor = inherited_descriptor(str(env.get(ADDRESS_VARIABLE))[1:])
+    return [] if descriptor is None else [descriptor]
+
+
+def _patch_multiprocessing(module: Any) -> None:
+    plain_spawn = module.spawnv_passfds
+
+    @wraps(plain_spawn)
+    def spawn(path: Any, args: Any, passfds: Any) -> Any:
+        return plain_spawn(path, args, {*passfds, *_descriptors_for(os.environ)})
+
+    module.spawnv_passfds = spawn
+
+
+def _patch_subprocess(module: Any) -> None:
     plain_init, plain_execv = module.Popen.__init__, os.execv
 
     @wraps(plain_init)
     def init(self: Any, *arguments: Any, **options: Any) -> None:
         if len(arguments) <= _CLOSE_FDS_INDEX and options.get("close_fds", True):
             env = os.environ if options.get("env") is None else options["env"]
-            descriptor = inherited_descriptor(str(env.get(ADDRESS_VARIABLE))[1:])
-            if descriptor is not None:
-                options["pass_fds"] = (*options.get("pass_fds", ()), descriptor)
+            options["pass_fds"] = (*options.get("pass_fds", ()), *_descriptors_for(env))
         plain_init(self, *arguments, **options)
 
     @wraps(plain_execv)
