@@ -119,7 +119,7 @@ matrix:  ## Run the whole support matrix, and update docs/reference/support.md (
 	$(MAKE) VENV=$(MATRIX_VENV) $(MATRIX_VENV)/.adapters
 	$(MATRIX_VENV)/bin/python -m tests.interop.deploy.matrix --record $(ONLY)
 
-prove: $(STAMP) $(VENV)/.shop  ## Search for rare bugs (MINUTES=60)
+prove: $(STAMP) $(VENV)/.shop  ## Search for rare bugs (MINUTES=60, plus over an hour of long tests)
 	$(SEEDED) -m tests.prove --minutes $(MINUTES)
 
 # GNU Make 3.81, which macOS ships, has no --output-sync.

@@ -1,11 +1,12 @@
 """Pytest plugin that gives the marker ``gate`` to the system and interop tests of ``.ci/run``.
 
-The gate has every test on virtual time, and the tests below. Each test with real processes costs
-time and can fail on a busy machine, so list only one for each thing that users run. It must not
-download anything.
+The gate has every system test on virtual time, and the tests below. Each test with real processes
+costs time and can fail on a busy machine, so list only one for each thing that users run. It must
+not download anything.
 """
 
-from typing import Final
+from collections.abc import Generator
+from typing import Any, Final
 
 import pytest
 
@@ -79,7 +80,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--check-gate", action="store_true", help="Fail unless all tests in tests/gate.py exist."
+        "--check-gate", action="store_true", help="Fail if a gate test is missing or skipped."
     )
 
 
@@ -93,11 +94,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     missing = listed.copy()
     for item in items:
         file = item.nodeid.partition("::")[0].removeprefix("tests/")
-        if file.startswith("unit/") or item.get_closest_marker("prove"):
+        if item.get_closest_marker("prove"):
             continue
         entries = listed & {(file, name) for name in ("", item.name, item.name.partition("[")[0])}
         missing -= entries
-        if entries or item.get_closest_marker("virtual_time"):
+        if entries or (file.startswith("system/") and item.get_closest_marker("virtual_time")):
             item.add_marker("gate")
     if missing and config.option.check_gate:
         raise pytest.UsageError(f"The gate lacks {sorted(missing)}. Update tests/gate.py.")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+    report = yield
+    if report.skipped and item.config.option.check_gate:
+        report.outcome, report.longrepr = "failed", f"The gate must run this: {report.longrepr}"
+    return report
