@@ -9,8 +9,9 @@ Every instrumented process imports this module, so it must stay cheap to import.
 
 import os
 import sys
+from collections.abc import MutableMapping
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 ADDRESS_VARIABLE: Final = "WAYPOST"
 _PREFIX: Final = "/dev/shm/waypost-"
@@ -72,21 +73,21 @@ def inherited_descriptor(path: str) -> int | None:
     return int(number) if _links_to_private(f"/proc/self/fd/{number}", path) else None
 
 
-def retain_connection_file() -> None:
-    """Read the file in ``$WAYPOST`` before this process can lose access to it.
+def retain_connection_file(env: MutableMapping[Any, Any]) -> None:
+    """Read the file in an environment's ``$WAYPOST`` before this process can lose access to it.
 
     Child processes need the path or the descriptor of a private file. If this process has lost
-    either of them, it creates its own copy.
+    either of them, it creates its own copy, and updates ``env``.
     """
-    if not os.environ.get(ADDRESS_VARIABLE, "").startswith("@"):
+    if not str(env.get(ADDRESS_VARIABLE)).startswith("@"):
         return
-    path = os.environ[ADDRESS_VARIABLE][1:]
+    path = str(env[ADDRESS_VARIABLE])[1:]
     is_held = inherited_descriptor(path) is not None
     if is_held or os.path.isfile(path):  # A pipe can be read only once.
         with suppress(OSError, UnicodeDecodeError):  # The first call reports the error.
             read_connection_file(path)
     if path in _private and not (is_held and os.access(path, os.R_OK)):
-        os.environ[ADDRESS_VARIABLE] = in_private_file(_private[path])
+        env[ADDRESS_VARIABLE] = in_private_file(_private[path])
 
 
 def _links_to_private(link: str, path: str) -> bool:

@@ -37,11 +37,6 @@ def outlive_parent():
         time.sleep(0.05)
 
 
-def restart():
-    os.closerange(3, 1024)
-    os.execv(sys.executable, CHILD)
-
-
 def app(_, respond):
     respond("200 OK", [])
     return [outcome().encode()]
@@ -53,6 +48,8 @@ if __name__ == "__main__":
 AS_NOBODY = "setpriv --reuid 65534 --inh-caps +dac_read_search --ambient-caps +dac_read_search"
 """The capability gives access to a Python in root's home, but not to the descriptors in /proc."""
 AFTER_PARENT = "['sh', '-c', 'while [ -e ${WAYPOST#@} ]; do sleep 0.1; done; \"$@\"', '-', *CHILD]"
+DETACH = "outlive_parent(); os.closerange(3, 1024)"
+"""Celery 5 does this before ``execv`` for --detach, and supervisord 4 before ``execve``."""
 SPAWN = "multiprocessing.get_context('spawn').Process(target=report).start()"
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes the user")
 
@@ -75,7 +72,8 @@ def token(staging: Staging) -> str:
         pytest.param("--", "subprocess.run(CHILD)", id="child"),
         pytest.param("--", SPAWN, id="spawned"),
         pytest.param("--", f"subprocess.Popen({AFTER_PARENT})", id="orphan"),
-        pytest.param("--", "outlive_parent(); restart()", id="daemon"),
+        pytest.param("--", f"{DETACH}; os.execv(CHILD[0], CHILD)", id="execv"),
+        pytest.param("--", f"{DETACH}; os.execve(CHILD[0], CHILD, os.environ)", id="execve"),
         pytest.param("--", f"outlive_parent(); {SPAWN}", id="spawned-by-orphan"),
         pytest.param("job --", "report()", id="wrapper"),
         pytest.param(f"job -- {AS_NOBODY}", SPAWN, id="other-user", marks=needs_root),

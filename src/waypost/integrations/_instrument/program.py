@@ -44,9 +44,9 @@ def python_path() -> str:
 
 def instrument_program() -> None:
     """Instrument this process with the arguments that the command has validated."""
-    retain_connection_file()
+    retain_connection_file(os.environ)
     if os.environ.get(ADDRESS_VARIABLE, "").startswith("@/proc/"):
-        for library in "subprocess", "multiprocessing.util":
+        for library in "os", "subprocess", "multiprocessing.util":
             install_on_import(library, "waypost.integrations._instrument.subprocesses")
     install_on_import(_OPENTELEMETRY, __name__)
     if not (arguments := os.environ.get(ARGUMENTS_VARIABLE)):

@@ -19,7 +19,12 @@ _CLOSE_FDS_INDEX: Final = 7
 
 
 def install(module: Any) -> None:
-    (_patch_subprocess if module.__name__ == "subprocess" else _patch_multiprocessing)(module)
+    if module is os:
+        _patch_exec(module)
+    elif module.__name__ == "subprocess":
+        _patch_subprocess(module)
+    else:
+        _patch_multiprocessing(module)
 
 
 def _descriptors_for(env: Mapping[str, object]) -> list[int]:
@@ -38,7 +43,7 @@ def _patch_multiprocessing(module: Any) -> None:
 
 
 def _patch_subprocess(module: Any) -> None:
-    plain_init, plain_execv = module.Popen.__init__, os.execv
+    plain_init = module.Popen.__init__
 
     @wraps(plain_init)
     def init(self: Any, *arguments: Any, **options: Any) -> None:
@@ -47,9 +52,21 @@ def _patch_subprocess(module: Any) -> None:
             options["pass_fds"] = (*options.get("pass_fds", ()), *_descriptors_for(env))
         plain_init(self, *arguments, **options)
 
-    @wraps(plain_execv)
-    def execv(*arguments: Any) -> Any:
-        retain_connection_file()  # 'celery --detach' has closed all descriptors by now.
-        plain_execv(*arguments)
+    module.Popen.__init__ = init
 
-    module.Popen.__init__, vars(os)["execv"] = init, execv
+
+def _patch_exec(module: Any) -> None:
+    """Restore the file, because supervisord and 'celery --detach' close all descriptors first."""
+    plain_execv, plain_execve = module.execv, module.execve
+
+    @wraps(plain_execv)
+    def execv(path: Any, argv: Any) -> None:
+        retain_connection_file(os.environ)
+        plain_execv(path, argv)
+
+    @wraps(plain_execve)
+    def execve(path: Any, argv: Any, env: Any) -> None:
+        retain_connection_file(env := dict(env))
+        plain_execve(path, argv, env)
+
+    module.execv, module.execve = execv, execve
