@@ -14,6 +14,7 @@ import httpx
 import pytest
 
 import waypost
+from tests.support.downloads import python_with
 from tests.support.ports import free_port
 from tests.support.processes import Process
 from tests.support.provider_reports import ProviderReports, provider_reports
@@ -113,6 +114,20 @@ async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path
 
         assert server.reports.total().requests <= 1
         assert server.process.err.count("It found") == 1
+        assert "cannot instrument" not in server.process.err
+
+
+@pytest.mark.parametrize("way", ["command", "function"])
+@pytest.mark.parametrize("name", ["granian", "granian-wsgi"])
+async def test_granian_3_gets_its_hook(
+    name: str, way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Granian 3.0.0 has moved the functions that wrap the application."""
+    python = await asyncio.to_thread(python_with, "granian==3.0.0")
+    (packages,) = Path(python).parents[1].glob("lib/*/site-packages")
+    monkeypatch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
+
+    await test_server_registers_reports_and_drains(name, way, tmp_path)
 
 
 @pytest.mark.parametrize("name", ["gunicorn-uvicorn", "gunicorn-no-lifespan"])

@@ -1,5 +1,6 @@
-"""Gives granian the ASGI or WSGI hook. There is no hook for RSGI."""
+"""Gives granian the ASGI or WSGI hook. There is no hook for RSGI, or for the TonIO runtime."""
 
+import sys
 import threading
 from functools import partial
 from types import SimpleNamespace
@@ -21,7 +22,17 @@ def install(module: Any, name: str) -> None:
                 hook_app("granian", name, interface, hooked[id(app)], "app")
         return wrapped(hooked[id(app)].app, *more, **kwargs)
 
-    wrap(module, "LifespanProtocol", partial(adapt, "asgi"))
-    wrap(module, "_asgi_call_wrap", partial(adapt, "asgi"))
-    if not module.__name__.endswith("embed"):
-        wrap(module, "_wsgi_call_wrap", partial(adapt, "wsgi"))
+    for factory in _factories_in(module.__name__):
+        wrap(module, factory, partial(adapt, "wsgi" if "wsgi" in factory.lower() else "asgi"))
+
+
+def _factories_in(module: str) -> list[str]:
+    """Return the names of the functions and classes in a module that receive the application."""
+    if module == "granian.asgi.impl":
+        return ["AsyncIOLifespanProtocol", "AsyncIOASGIApp", "TrioLifespanProtocol", "TrioASGIApp"]
+    if module == "granian.wsgi.impl":
+        return ["ThreadingWSGIApp", "GeventWSGIApp"]
+    if "granian.asgi.impl" in sys.modules:  # The servers of granian 3 use the two modules above.
+        return []
+    wsgi = [] if module.endswith("embed") else ["_wsgi_call_wrap"]
+    return ["LifespanProtocol", "_asgi_call_wrap", *wsgi]
