@@ -62,7 +62,7 @@ def read_connection_file(path: str) -> str:
         raise
     if _links_to_private(path, path):
         _private[path] = text
-    elif sys.platform != "win32" and os.geteuid() == 0:
+    elif hasattr(os, "geteuid") and os.geteuid() == 0:
         _read_as_root[path] = text
     return text
 

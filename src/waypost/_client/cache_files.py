@@ -5,7 +5,6 @@ A cache file decides where calls go during an outage, and its checksum only dete
 
 import os
 import stat
-import sys
 from pathlib import Path
 from typing import BinaryIO
 
@@ -16,7 +15,7 @@ def open_cache_file(path: Path) -> BinaryIO:
     Raises:
         OSError: The file cannot be opened, or cannot be trusted.
     """
-    if sys.platform == "win32":  # The mode does not show who may write.
+    if not hasattr(os, "geteuid"):  # On Windows, the mode does not show who may write.
         return path.open("rb")
     # Check the open file, because another user could replace the path. A pipe must not block.
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)

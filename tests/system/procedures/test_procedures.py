@@ -26,6 +26,7 @@ ELSEWHERE = {
     "Damaged files": "tests/unit/server/cluster/test_damaged_files.py",
     "Grow a cluster": "tests/system/cluster/test_learners.py",
     "Install Waypost": "tests/dist.py",
+    "Keep tokens in files": "tests/system/cli/test_run_token.py",
     "Know when a service is missing": "tests/unit/server/features/diagnostics/test_missing.py",
     "Loggers": "tests/unit/test_loggers.py",
     "Read the health signals": "tests/system/operations/test_alerts.py",
