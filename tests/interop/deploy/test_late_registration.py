@@ -22,6 +22,7 @@ web.run_app(waypost.aiohttp.registered(app, "orders"), port=0)
 SANIC = f"""{BLOCKED_STARTUP}
 import sanic
 app = sanic.Sanic("orders")
+app.add_route(lambda request: sanic.empty(), "/", name="home")
 app.before_server_start(block)
 waypost.asgi.registered(app, "orders")
 """

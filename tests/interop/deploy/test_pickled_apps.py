@@ -30,6 +30,7 @@ PICKLE = """
 import os, pickle, sys, apps, sanic, waypost
 def sanic_app():
     app = waypost.asgi.registered(sanic.Sanic("orders"), "orders")
+    app.add_route(apps.wsgi, "/unused")  # Sanic needs a route, and any importable function will do.
     app.router.finalize()
     app.router.reset()  # Sanic cannot unpickle its routes otherwise.
     app.signal_router.reset()
