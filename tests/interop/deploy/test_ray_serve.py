@@ -52,6 +52,7 @@ def install(place: Path) -> None:
     subprocess.run([*pip, "install", "--quiet", *REQUIREMENTS], check=True)
 
 
+@pytest.mark.older_python  # for Ray
 @pytest.mark.timeout(5 * RAY_TIMEOUT_S)
 def test_replicas_are_one_instance_across_an_update() -> None:
     result = run_in_namespace(__name__, cached([*REQUIREMENTS, sys.version], install))
