@@ -15,8 +15,8 @@ import msgspec
 
 from simulator.plan import ENGINES, Engine, generate_plan
 from waypost._cli import exits
-from waypost._cli.options import Word, json_option
-from waypost._cli.output import is_for_people, is_json_chosen, print_json, print_table
+from waypost._cli.options import Word, is_json_chosen, json_option
+from waypost._cli.output import is_for_people, print_json, print_table
 
 if TYPE_CHECKING:
     from simulator.many_seeds import Summary

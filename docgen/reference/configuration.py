@@ -7,9 +7,9 @@ import click
 from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
 from waypost._cli.serve.config import FILE
-from waypost._client.lanes import LANE_VARIABLE
-from waypost._client.namespace import NAMESPACE_VARIABLE
-from waypost._client.options import (
+from waypost._client.variables import (
+    LANE_VARIABLE,
+    NAMESPACE_VARIABLE,
     OVERRIDE_VARIABLE,
     REGISTER_VARIABLE,
     TRAFFIC_VARIABLE,

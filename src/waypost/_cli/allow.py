@@ -20,6 +20,7 @@ from waypost._cli.options import (
     anyway_option,
     duration,
     is_given,
+    is_json_chosen,
     json_option,
     server_option,
     with_options,
@@ -27,12 +28,11 @@ from waypost._cli.options import (
 from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
-from waypost._client.namespace import NO_NAMESPACE
+from waypost._client.variables import NO_NAMESPACE
 from waypost._protocol.admin_wire import AccessRequest, AccessState, IdentityView
 from waypost._protocol.connection_string import connection_text, parse_connection_string
-from waypost._protocol.credentials import SECRET_BYTES, validate_token
+from waypost._protocol.credentials import SECRET_BYTES, WITHOUT_TOKEN, validate_token
 from waypost._protocol.identities import (
-    WITHOUT_TOKEN,
     Grants,
     grants_text,
     sha256_of,
@@ -330,7 +330,7 @@ async def _allow(
     )
     if is_hidden and delivery.file is not None:
         warn(f"Identity {request.name} already exists, so {delivery.file} is left unchanged.")
-    elif is_hidden and not output.is_for_people() and not output.is_json_chosen():
+    elif is_hidden and not output.is_for_people() and not is_json_chosen():
         # The output may be going to a file that the user expects to hold a connection string.
         warn(f"Identity {request.name} already exists, so its token is not printed.{more}")
     return exits.OK

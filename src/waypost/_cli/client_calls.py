@@ -12,8 +12,7 @@ import click
 
 import waypost
 from waypost._cli.exits import PIPE_CLOSED, exit_code_of
-from waypost._cli.options import json_option, namespace_option, server_option
-from waypost._cli.output import is_json_chosen
+from waypost._cli.options import is_json_chosen, json_option, namespace_option, server_option
 from waypost._cli.terminal import visible_json, warn
 from waypost._client.registry import core_of
 from waypost._protocol.connection_string import parse_connection_string, without_token

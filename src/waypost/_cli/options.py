@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from waypost._cli.output import choose_json
 from waypost._protocol.durations import parse_duration
 from waypost._protocol.timestamps import parse_time
 from waypost.errors import Invalid, Unavailable, none_of
 
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
+_JSON: Final = "waypost.json"
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 # Choice cannot be subscripted at run time before click 8.2, so use Choice[str] only for type
@@ -205,8 +205,19 @@ def with_secret(server: str, secret_file: str) -> str:
     return connection_text(token, registry.addresses, secret.fingerprint, registry.namespace)
 
 
+def choose_json(context: click.Context, _: click.Parameter, is_chosen: bool) -> None:
+    """Store the value of ``--json`` in the click context."""
+    context.meta[_JSON] = is_chosen
+
+
+def is_json_chosen() -> bool:
+    """Return True if ``--json`` was passed."""
+    context = click.get_current_context(silent=True)
+    return context is not None and bool(context.meta.get(_JSON))
+
+
 def json_option(command: _F) -> _F:
-    """Add the ``--json`` flag, which the ``output`` module reads from the click context."""
+    """Add the ``--json`` flag, whose value ``is_json_chosen`` returns."""
     return click.option(
         "--json",
         is_flag=True,

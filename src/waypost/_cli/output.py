@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
+from waypost._cli.options import is_json_chosen
 from waypost._cli.terminal import echo, visible, visible_json
 from waypost._protocol.diagnostics import ServiceState
 from waypost._protocol.durations import format_time_left
@@ -53,18 +54,6 @@ _FOLDED_CHARS_MIN: Final = 10
 _WORD_CHARS_MAX: Final = 48
 """The length up to which a word is never broken. It fits "id=" and a UUID, but not a long URL."""
 _GAP_CHARS: Final = 3
-_JSON: Final = "waypost.json"
-
-
-def choose_json(context: click.Context, _: click.Parameter, is_chosen: bool) -> None:
-    """Store the value of ``--json`` in the click context."""
-    context.meta[_JSON] = is_chosen
-
-
-def is_json_chosen() -> bool:
-    """Return True if ``--json`` was passed."""
-    context = click.get_current_context(silent=True)
-    return context is not None and bool(context.meta.get(_JSON))
 
 
 def is_for_people() -> bool:

@@ -11,9 +11,9 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import duration
 from waypost._client.lanes import name_in_lane
-from waypost._client.options import VERSION_VARIABLE
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
+from waypost._client.variables import VERSION_VARIABLE
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, ReadyStatus
 from waypost._protocol.routing import state_text
 from waypost.errors import WaypostError

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace
-from waypost._cli.options import duration, with_options
+from waypost._cli.options import duration, is_json_chosen, with_options
 from waypost._cli.output import styled
 from waypost._cli.terminal import warn
 from waypost._client.rollouts import follow
@@ -299,7 +299,7 @@ async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows
 
 def _explain(current: RolloutStatus) -> None:
     """Print the reason for the state to stderr, unless people can read it on stdout."""
-    if not output.is_for_people() and not output.is_json_chosen():
+    if not output.is_for_people() and not is_json_chosen():
         warn(f"The rollout was {_state_text(current)}. {_reason(current)}")
 
 

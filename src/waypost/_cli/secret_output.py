@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from waypost._cli.output import is_json_chosen
+from waypost._cli.options import is_json_chosen
 from waypost._cli.terminal import echo, warn
 
 _F = TypeVar("_F", bound=Callable[..., Any])

@@ -22,13 +22,14 @@ from waypost._client.connection import Connection
 from waypost._client.lanes import own_lane
 from waypost._client.live_views import ChangeQueue, LiveViews
 from waypost._client.namespace import DefaultNamespace
-from waypost._client.options import ZONE_VARIABLE, ConnectOptions
+from waypost._client.options import ConnectOptions
 from waypost._client.pauses import PauseDetector
 from waypost._client.rng import random
 from waypost._client.service import LiveService
 from waypost._client.service_cache import ServiceCache
 from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_client
 from waypost._client.traffic import TrafficReporter
+from waypost._client.variables import ZONE_VARIABLE
 from waypost._protocol.static_instances import parse_static
 from waypost.errors import Unavailable
 from waypost.model import Query, ServiceName, lane_name, validate_service

@@ -49,11 +49,6 @@ _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
 """The error codes that indicate that an instance has already been removed or replaced."""
 HOST_TO_FIND: Final = "to-be-found"
 """A placeholder host, which is replaced by the local address of the first connection."""
-PLACEHOLDER_PORT: Final = 9
-"""The port of an instance that does not listen on any port, such as a Celery worker.
-
-Port 9 belongs to the Discard Protocol, so it is a harmless placeholder.
-"""
 
 
 class DesiredInstance:

@@ -18,6 +18,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from typing import Any, Final, NamedTuple, TypeVar
 
+from waypost._client.variables import (
+    LANE_VARIABLE,
+)
 from waypost._protocol.baggage import LANE_KEY, lane_in, with_lane
 from waypost.errors import Invalid
 from waypost.model import lane_name, split_lane, validate_lane, validate_service
@@ -27,7 +30,6 @@ class _Block(NamedTuple):
     lane: str
 
 
-LANE_VARIABLE: Final = "WAYPOST_LANE"
 context_lane: Final = ContextVar[_Block | str | None]("waypost_lane", default=None)
 """The current ``lane`` block, or the mark of the current request, which is "" if it has none."""
 _OTEL_BAGGAGE: Final = "opentelemetry.baggage"

@@ -18,6 +18,10 @@ from typing import Final, Literal
 
 from waypost._client.application import SafeLogger
 from waypost._client.remembered_names import RememberedNames
+from waypost._client.variables import (
+    NAMESPACE_VARIABLE,
+    NO_NAMESPACE,
+)
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.wire import Welcome
 from waypost.model import (
@@ -30,9 +34,6 @@ from waypost.model import (
 
 log = SafeLogger("waypost.client")
 
-NAMESPACE_VARIABLE: Final = "WAYPOST_NAMESPACE"
-NO_NAMESPACE: Final = "/"
-"""The value that selects no namespace where an empty text means "not set"."""
 UNKNOWN: Final = "?"
 """The placeholder for a namespace that the client has yet to learn. No real one has this name."""
 

@@ -11,6 +11,12 @@ import msgspec
 from waypost._client.application import SafeLogger
 from waypost._client.namespace import NamespaceSource, chosen_namespace
 from waypost._client.service_cache import directory_default
+from waypost._client.variables import (
+    OVERRIDE_VARIABLE,
+    REGISTER_VARIABLE,
+    TRAFFIC_VARIABLE,
+    is_on,
+)
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.addresses import ADDRESS_DEFAULT, Address
 from waypost._protocol.concealed import clearing_locals, conceal, reveal
@@ -22,12 +28,6 @@ from waypost.model import Instance, qualified
 
 log = SafeLogger("waypost.client")
 
-TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
-OVERRIDE_VARIABLE: Final = "WAYPOST_OVERRIDE"
-VERSION_VARIABLE: Final = "WAYPOST_VERSION"
-ZONE_VARIABLE: Final = "WAYPOST_ZONE"
-REGISTER_VARIABLE: Final = "WAYPOST_REGISTER"
-NOT_REGISTERED: Final = f"is not registered, because ${REGISTER_VARIABLE} is off."
 TIMEOUT_S: Final = 5.0
 """The default request timeout, which leaves time for a failover or a leader election."""
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -122,11 +122,6 @@ def connect_options(
         namespace=namespace,
         namespace_source=source,
     )
-
-
-def is_on(variable: str) -> bool:
-    """Return True unless an environment variable switches its feature off."""
-    return os.environ.get(variable, "").strip().lower() not in ("0", "false", "no", "off")
 
 
 @lru_cache(maxsize=1)  # A process with several clients logs the list once.

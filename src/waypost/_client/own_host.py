@@ -14,9 +14,10 @@ from typing import Final, Literal
 
 from waypost._client.application import SafeLogger
 from waypost._client.connection import Connection
-from waypost._client.desired_state import HOST_TO_FIND, PLACEHOLDER_PORT
+from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.host_names import address_family, is_ip_address
 from waypost._protocol.generated_ids import generated_id
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._protocol.ip import is_loopback
 from waypost.model import Instance
 

@@ -20,6 +20,7 @@ from waypost._client.own_host import random_id
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
 from waypost._protocol import provider_wire
+from waypost._protocol.instance_address import refuse_wildcard
 from waypost._protocol.mcp_a2a.keys import chunks_in
 from waypost.errors import Invalid, Superseded, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
@@ -27,7 +28,6 @@ from waypost.model import HEALTHS, Health, Instance, validate_instance, validate
 log = SafeLogger("waypost.client")
 
 WHY_DRAINING: Final = "drain requested"
-EVERYWHERE: Final = ("0.0.0.0", "::")
 
 
 class Registration:
@@ -316,12 +316,7 @@ class RegistrationRequest:
                 f"The grace period must not be negative, but is {grace:g} s. Use 0 to disable it.",
                 field="grace",
             )
-        if host in EVERYWHERE:
-            raise Invalid(
-                f"The host {host} is a wildcard address that consumers cannot connect to. Pass a "
-                "reachable address, or omit the host.",
-                field="host",
-            )
+        refuse_wildcard(host)
         self._name = instance.service
         """The service's name in the program, without the default namespace."""
         instance = validate_instance(instance)

@@ -34,7 +34,6 @@ from waypost._client.crashes import crash_of
 from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.lanes import name_in_lane
 from waypost._client.live_views import Watch
-from waypost._client.options import VERSION_VARIABLE
 from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
 from waypost._client.rollouts import follow
 from waypost._client.service import LiveService, Service
@@ -49,6 +48,7 @@ from waypost._client.thread import (
     client_loop_of,
     on_client_loop,
 )
+from waypost._client.variables import VERSION_VARIABLE
 from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import (
     Deregister,

@@ -20,24 +20,18 @@ from waypost._client.channel import Channel
 from waypost._client.check import Check
 from waypost._client.connection import Connection
 from waypost._client.crashes import crash_at_exit
-from waypost._client.desired_state import (
-    HOST_TO_FIND,
-    PLACEHOLDER_PORT,
-    DesiredInstance,
-    DesiredState,
-    Due,
-    error_of,
-)
+from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, DesiredState, Due, error_of
 from waypost._client.live_views import LiveViews
-from waypost._client.options import NOT_REGISTERED
 from waypost._client.own_host import current_host, default_id, warn_about_loopback
 from waypost._client.request_sender import RequestSender
 from waypost._client.tasks import start_task
 from waypost._client.thread import ClientLoop
+from waypost._client.variables import NOT_REGISTERED
 from waypost._client.write_sender import WriteSender, Written
 from waypost._protocol import provider_wire, wire
 from waypost._protocol.commands import Refused
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._protocol.ip import is_loopback
 from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
 from waypost.model import Health, Instance, InstanceId, ServiceName

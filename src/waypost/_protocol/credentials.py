@@ -19,6 +19,21 @@ WARN_OF_END_MS: Final = 7 * 86_400_000
 
 A week leaves enough time to rotate the token.
 """
+ANYONE: Final = "anyone"
+"""The identity of clients that send no token."""
+LOCAL: Final = "local"
+"""The identity of clients that send no token and run on the same machine as the node.
+
+If this identity is defined, such clients use it instead of the ``anyone`` identity.
+"""
+DNS: Final = "dns"
+"""The identity of DNS clients, which cannot send a token."""
+WITHOUT_TOKEN: Final = (ANYONE, LOCAL, DNS)
+"""The built-in identities for clients without a token.
+
+The registry selects one of these identities based on the client's protocol and address.
+"""
+
 AuthMode = Literal["open", "mixed", "enforced"]
 """The registry's authentication mode.
 

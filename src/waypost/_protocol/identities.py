@@ -19,7 +19,9 @@ import msgspec
 
 from waypost._protocol.claims import Claims
 from waypost._protocol.credentials import (
+    DNS,
     TOKEN_PREFIX,
+    WITHOUT_TOKEN,
     AuthMode,
     secret_text,
 )
@@ -45,20 +47,6 @@ CREDENTIALS_MAX: Final = 4
 """The maximum number of tokens per identity.
 
 An identity needs several tokens during a rotation, because the old tokens stay valid for a while.
-"""
-ANYONE: Final = "anyone"
-"""The identity of clients that send no token."""
-LOCAL: Final = "local"
-"""The identity of clients that send no token and run on the same machine as the node.
-
-If this identity is defined, such clients use it instead of the ``anyone`` identity.
-"""
-DNS: Final = "dns"
-"""The identity of DNS clients, which cannot send a token."""
-WITHOUT_TOKEN: Final = (ANYONE, LOCAL, DNS)
-"""The built-in identities for clients without a token.
-
-The registry selects one of these identities based on the client's protocol and address.
 """
 OPERATOR: Final = "operator"
 """The identity of clients that have the cluster secret or connect through a node's Unix socket."""

@@ -8,8 +8,8 @@ Example::
 from importlib import import_module
 from typing import Any, TypeVar, Unpack, cast
 
-from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._protocol.concealed import conceal
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost.integrations._celery_lanes import mark_published_tasks, serve_in_lane
 from waypost.integrations._inbound.own_address import Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Unpack
 
-from waypost._client.options import VERSION_VARIABLE
 from waypost._client.os_threads import refuse_eventlet, start_thread
 from waypost._client.thread import close_all_clients
+from waypost._client.variables import VERSION_VARIABLE
 from waypost.errors import Invalid
 from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
 from waypost.integrations._inbound.load_meter import LoadMeter

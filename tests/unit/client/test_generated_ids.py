@@ -15,11 +15,11 @@ from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from waypost._client import own_host
 from waypost._client.connection import Connection
-from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.own_host import default_id
 from waypost._client.registry import Registry, core_of
 from waypost._client.thread import client_loop_of
 from waypost._protocol.generated_ids import lasting_name, primary_id, secondary_id
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.model import Instance, Record, validate_instance_id

@@ -15,7 +15,8 @@ from waypost._client import session as client_session
 from waypost._client.core import ClientCore
 from waypost._client.options import connect_options
 from waypost._client.registry import Registry
-from waypost._protocol.identities import ANYONE, Grants
+from waypost._protocol.credentials import ANYONE
+from waypost._protocol.identities import Grants
 from waypost._server.features.checks import reachability
 from waypost.errors import Denied
 

@@ -16,6 +16,7 @@ from waypost._cli.apply.tables import TABLES, table_of, values_of
 from waypost._cli.client_calls import default_namespace, run
 from waypost._cli.options import (
     anyway_option,
+    is_json_chosen,
     json_option,
     namespace_option,
     server_option,
@@ -120,7 +121,7 @@ async def _send(
     except (Denied, Invalid, Rejected) as error:
         raise _with_file(error, written) from None
     has_changes = any(change.is_write for change in result.changes)
-    if output.is_json_chosen():
+    if is_json_chosen():
         changes = differences.as_json(wanted, result)
         output.print_json(
             {"source": source, "namespace": namespace, "changed": has_changes, "changes": changes}
@@ -152,7 +153,7 @@ async def _export(server: str, namespace: str | None) -> int:
     sources = {change.owner.name for change in result.changes if change.owner}
     # A file has only one source, so the entries of several get comments instead.
     header = {"source": min(sources)} if len(sources) == 1 else {}
-    if header and not output.is_json_chosen():
+    if header and not is_json_chosen():
         click.echo(f"{line_text(('source',), header['source'])}\n".encode())
     # The order of the trust rules is their priority, so it is kept.
     for change in sorted(
@@ -162,14 +163,14 @@ async def _export(server: str, namespace: str | None) -> int:
         name, entry = change.name, entries[change.key]
         if change.kind == "services":
             name = _written_name(name, namespace)
-        if output.is_json_chosen():
+        if is_json_chosen():
             document.setdefault(change.kind, {})[name] = values_of(table_of(entry))
             continue
         if change.owner is not None and not header:
             echo(f"# Source: {change.owner.name}")
         # TOML is UTF-8, whatever the encoding of the terminal is.
         click.echo(f"{entry_text((change.kind, name), entry)}\n".encode())
-    if output.is_json_chosen():
+    if is_json_chosen():
         output.print_json({**header, **document})
     return exits.OK
 

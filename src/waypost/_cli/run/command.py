@@ -23,12 +23,13 @@ from waypost._cli.run.provider import DRAIN_S, Provider
 from waypost._cli.run.register import instance_details, instance_options
 from waypost._cli.run.supervisor import die_of
 from waypost._cli.terminal import warn
-from waypost._client.lanes import LANE_VARIABLE
-from waypost._client.namespace import NAMESPACE_VARIABLE, NO_NAMESPACE
-from waypost._client.options import (
+from waypost._client.options import connect_options
+from waypost._client.variables import (
+    LANE_VARIABLE,
+    NAMESPACE_VARIABLE,
+    NO_NAMESPACE,
     VERSION_VARIABLE,
     ZONE_VARIABLE,
-    connect_options,
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._protocol.connection_string import may_have_token

@@ -28,16 +28,17 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events
+from waypost._cli.options import is_json_chosen
 from waypost._cli.run import child
 from waypost._cli.run.listeners import find_address, open_ports, warn_of_other_ports
 from waypost._cli.run.load import PAUSE_S, SHORT_PAUSE_S, ProgramLoad
 from waypost._cli.run.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client import signals
-from waypost._client.desired_state import PLACEHOLDER_PORT
-from waypost._client.options import NOT_REGISTERED, REGISTER_VARIABLE, is_on
 from waypost._client.registration import drain_to_stop, note_crash
+from waypost._client.variables import NOT_REGISTERED, REGISTER_VARIABLE, is_on
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost.errors import Denied, Unavailable, WaypostError
 from waypost.integrations._hook_messages import DATAGRAM_BYTES, Receiver
 from waypost.integrations._instrument.program import NO_HOOK, WAIT_FOR_PORT_S
@@ -137,7 +138,7 @@ class Provider:
             supervisor = fork_supervisor(command, env)
             self._start = partial(child.start_program, supervisor, self._is_replaced)
         self._linger_s = linger_s
-        self._is_json = output.is_json_chosen()
+        self._is_json = is_json_chosen()
         if stop_signal is not None:
             self._stop_signal = signal.Signals[f"SIG{stop_signal}"]
 

@@ -19,8 +19,8 @@ from waypost._cli.options import (
 )
 from waypost._cli.run.provider import Provider
 from waypost._client.check import complete_checks
-from waypost._client.desired_state import PLACEHOLDER_PORT
-from waypost._client.options import VERSION_VARIABLE, ZONE_VARIABLE
+from waypost._client.variables import VERSION_VARIABLE, ZONE_VARIABLE
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost.errors import Invalid
 
 instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(

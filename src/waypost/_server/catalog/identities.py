@@ -36,13 +36,8 @@ from waypost._protocol.commands import (
     RevokeIdentity,
     SetAccess,
 )
-from waypost._protocol.identities import (
-    CREDENTIALS_MAX,
-    IDENTITIES_MAX,
-    WITHOUT_TOKEN,
-    Credential,
-    Identity,
-)
+from waypost._protocol.credentials import WITHOUT_TOKEN
+from waypost._protocol.identities import CREDENTIALS_MAX, IDENTITIES_MAX, Credential, Identity
 from waypost._protocol.trust_rules import PRECEDENTS_MAX, rule_name_of
 from waypost._server.catalog import overrides
 from waypost._server.catalog.instances import remove

@@ -47,11 +47,11 @@ from waypost._protocol.commands import (
     SetRouting,
     Transact,
 )
+from waypost._protocol.credentials import WITHOUT_TOKEN
 from waypost._protocol.declarations import EntryKey
 from waypost._protocol.health_checks import NodeName, alias_target
 from waypost._protocol.identities import (
     EVERYTHING,
-    WITHOUT_TOKEN,
     Grants,
     Identity,
     covers,

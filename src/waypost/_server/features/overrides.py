@@ -16,7 +16,8 @@ from waypost._protocol.commands import (
     OverrideField,
     Register,
 )
-from waypost._protocol.identities import ANYONE, OPERATOR
+from waypost._protocol.credentials import ANYONE
+from waypost._protocol.identities import OPERATOR
 from waypost._protocol.overrides import (
     REASON_CHARS_MAX,
     InstanceOverride,

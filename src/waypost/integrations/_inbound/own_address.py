@@ -21,8 +21,8 @@ from urllib.parse import quote
 
 from waypost._client.host_names import is_ip_address
 from waypost._client.own_host import routed_address
-from waypost._client.registration import EVERYWHERE
 from waypost._protocol.destinations import destination_of, host_of
+from waypost._protocol.instance_address import EVERYWHERE
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.os_errors import failure_reason
 from waypost._protocol.readiness import PROBE_PATH

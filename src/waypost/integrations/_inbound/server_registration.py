@@ -22,17 +22,10 @@ from waypost._client import consumer_name
 from waypost._client.application import SafeLogger
 from waypost._client.arguments import validate_types
 from waypost._client.core import open_core
-from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost._client.lanes import name_in_lane
 from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.namespace import DefaultNamespace, verbatim
-from waypost._client.options import (
-    NOT_REGISTERED,
-    VERSION_VARIABLE,
-    ZONE_VARIABLE,
-    ConnectOptions,
-    connect_options,
-)
+from waypost._client.options import ConnectOptions, connect_options
 from waypost._client.os_threads import Flag, OsFuture, refuse_eventlet, run_in_thread, start_thread
 from waypost._client.readiness import follow_readiness
 from waypost._client.registration import (
@@ -46,7 +39,9 @@ from waypost._client.registration import (
 from waypost._client.registry import Registry, core_of
 from waypost._client.tasks import supervise, supervise_blocking
 from waypost._client.thread import client_loop_of
+from waypost._client.variables import NOT_REGISTERED, VERSION_VARIABLE, ZONE_VARIABLE
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState
 from waypost.errors import Invalid, WaypostError
 from waypost.integrations._hook_messages import send_message

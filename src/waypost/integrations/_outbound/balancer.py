@@ -13,10 +13,10 @@ from waypost._balance.policy_names import validate_keyed, validate_policy
 from waypost._client.consumer_core import ConsumerCore, open_consumer
 from waypost._client.fork_safe import ForkSafeClient
 from waypost._client.forks import after_fork
-from waypost._client.namespace import NAMESPACE_VARIABLE
 from waypost._client.options import connect_options
 from waypost._client.os_threads import OsLock
 from waypost._client.service import LiveService
+from waypost._client.variables import NAMESPACE_VARIABLE
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.concealed import conceal
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS

@@ -17,8 +17,9 @@ from waypost._protocol.commands import (
     SetAccess,
     SetRouting,
 )
+from waypost._protocol.credentials import DNS
 from waypost._protocol.declarations import DeclaredService, EntrySource
-from waypost._protocol.identities import DNS, Grants, Quota, sha256_of
+from waypost._protocol.identities import Grants, Quota, sha256_of
 from waypost._protocol.trust_rules import TrustRule
 from waypost._server.catalog import declarations
 from waypost._server.catalog.snapshot_format import dump, load

@@ -67,10 +67,10 @@ from waypost._protocol.commands import (
     Sweep,
     Transact,
 )
+from waypost._protocol.credentials import ANYONE
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import (
-    ANYONE,
     Grants,
     Identity,
     covers,

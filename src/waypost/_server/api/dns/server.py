@@ -11,8 +11,7 @@ import msgspec
 
 from waypost._client.rng import random
 from waypost._protocol.agent_wire import AgentQuery, AgentReply
-from waypost._protocol.credentials import AuthMode
-from waypost._protocol.identities import DNS
+from waypost._protocol.credentials import DNS, AuthMode
 from waypost._server.api.dns.answer_copy import AnswerCopy
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.api.dns.connection import DnsConnection

@@ -11,7 +11,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from waypost._protocol.identities import ANYONE, sha256_of
+from waypost._protocol.credentials import ANYONE
+from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.browsers import CONSOLE_HEADER

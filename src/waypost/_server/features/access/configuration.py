@@ -17,6 +17,7 @@ from waypost._protocol.configuration import (
     validate_entry,
     validate_header,
 )
+from waypost._protocol.credentials import WITHOUT_TOKEN
 from waypost._protocol.declarations import (
     WEBHOOKS,
     DeclaredService,
@@ -25,7 +26,7 @@ from waypost._protocol.declarations import (
     EntryKey,
     key_text,
 )
-from waypost._protocol.identities import WITHOUT_TOKEN, Grants
+from waypost._protocol.identities import Grants
 from waypost._server.catalog.declarations import (
     Applicant,
     applicant_of,

@@ -23,9 +23,9 @@ from waypost._protocol.commands import (
     Secure,
     SetAccess,
 )
+from waypost._protocol.credentials import WITHOUT_TOKEN
 from waypost._protocol.identities import (
     IMPLIED,
-    WITHOUT_TOKEN,
     Grants,
     Identity,
     validate_identity,

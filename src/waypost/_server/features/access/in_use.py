@@ -18,17 +18,9 @@ import msgspec
 from msgspec.structs import astuple
 
 from waypost._protocol.commands import Apply, CloseLockSession, Command, DropKey, ReadKey, Refused
+from waypost._protocol.credentials import ANYONE, DNS, WITHOUT_TOKEN
 from waypost._protocol.declarations import EntryChange
-from waypost._protocol.identities import (
-    ANYONE,
-    DNS,
-    IMPLIED,
-    OPERATOR,
-    WITHOUT_TOKEN,
-    Grants,
-    Identity,
-    may_register,
-)
+from waypost._protocol.identities import IMPLIED, OPERATOR, Grants, Identity, may_register
 from waypost._protocol.key_names import quoted_key
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._protocol.wire import encode

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.namespace import NO_NAMESPACE
+from waypost._client.variables import NO_NAMESPACE
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import (
     Failure,

@@ -25,10 +25,9 @@ from waypost._protocol.commands import (
     Refused,
     encode_part,
 )
+from waypost._protocol.credentials import ANYONE, LOCAL
 from waypost._protocol.identities import (
-    ANYONE,
     IMPLIED,
-    LOCAL,
     OPERATOR,
     Grants,
     Identity,

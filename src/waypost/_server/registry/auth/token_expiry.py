@@ -1,6 +1,7 @@
 """Convert the deadlines of tokens, which are in cluster time, to the time that is left."""
 
-from waypost._protocol.identities import WITHOUT_TOKEN, Identity
+from waypost._protocol.credentials import WITHOUT_TOKEN
+from waypost._protocol.identities import Identity
 from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.registry.node import Node
 

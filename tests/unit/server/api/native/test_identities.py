@@ -11,7 +11,8 @@ from tests.unit.server.api.tokens import token_for
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
 from waypost._protocol import admin_wire, agent_wire, provider_wire, wire
 from waypost._protocol.commands import Deregister, Register, SetHealth
-from waypost._protocol.identities import ANYONE, Grants, sha256_of
+from waypost._protocol.credentials import ANYONE
+from waypost._protocol.identities import Grants, sha256_of
 from waypost.errors import Denied, Rejected, Unauthenticated
 from waypost.model import Instance
 

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from waypost._protocol.commands import SetRouting
-from waypost._protocol.identities import ANYONE
+from waypost._protocol.credentials import ANYONE
 from waypost._protocol.rollouts import RolloutStatus
 from waypost._protocol.routing import Rollout, RoutingRule
 from waypost._protocol.traffic import InstanceCounts, TrafficSource

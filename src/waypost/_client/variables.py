@@ -1,0 +1,20 @@
+"""The environment variables of a client. ``waypost run`` reads them before it imports one."""
+
+import os
+from typing import Final
+
+TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
+OVERRIDE_VARIABLE: Final = "WAYPOST_OVERRIDE"
+VERSION_VARIABLE: Final = "WAYPOST_VERSION"
+ZONE_VARIABLE: Final = "WAYPOST_ZONE"
+REGISTER_VARIABLE: Final = "WAYPOST_REGISTER"
+NOT_REGISTERED: Final = f"is not registered, because ${REGISTER_VARIABLE} is off."
+LANE_VARIABLE: Final = "WAYPOST_LANE"
+NAMESPACE_VARIABLE: Final = "WAYPOST_NAMESPACE"
+NO_NAMESPACE: Final = "/"
+"""The value that selects no namespace where an empty text means "not set"."""
+
+
+def is_on(variable: str) -> bool:
+    """Return True unless an environment variable switches its feature off."""
+    return os.environ.get(variable, "").strip().lower() not in ("0", "false", "no", "off")
