@@ -1,4 +1,4 @@
-"""Record the Git commit in the package. All other build settings are in pyproject.toml."""
+"""Add the Git commit and waypost.pth to the package. All other settings are in pyproject.toml."""
 
 import sys
 from pathlib import Path
@@ -25,6 +25,9 @@ class BuildWithCommit(build_py):
         # An editable install reads the commit from the checkout, so that it stays current.
         if not self.editable_mode:
             record_commit(Path(self.build_lib))
+        # An editable wheel omits the build directory.
+        wheel = self.get_finalized_command("install").install_lib
+        self.copy_file("src/waypost.pth", wheel if self.editable_mode else self.build_lib)
 
 
 class SdistWithCommit(sdist):
