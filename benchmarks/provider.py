@@ -5,7 +5,6 @@ reports cost. Short runs alternate, and the result is the median of their ratios
 covers the whole server process. The server writes no access log, and its connection stays open.
 """
 
-import asyncio
 import multiprocessing
 import socket
 import statistics
@@ -19,7 +18,7 @@ from starlette.routing import Route
 
 import waypost
 from benchmarks.servers import ours
-from waypost.integrations._inbound.load_meter import BATCH_SIZE
+from waypost._serving.load_meter import BATCH_SIZE
 
 TARGET_RATIO, PAIRS = 1.02, 301
 REQUESTS = BATCH_SIZE
@@ -28,22 +27,18 @@ REQUEST = b"GET %s HTTP/1.1\r\nHost: orders\r\nUser-Agent: curl/8.5.0\r\nAccept:
 
 
 def serve(listener: socket.socket, address: str) -> None:
-    reporter: Any = None
-
     async def respond(_: Any) -> PlainTextResponse:
         return PlainTextResponse("ok.")
 
     async def switch(request: Any) -> PlainTextResponse:
         """Switch the reports, and respond with the CPU time so far."""
-        nonlocal reporter
-        while (reporter := reporter or meter.traffic) is None:  # The hook has yet to connect.
-            await asyncio.sleep(0.1)
-        meter.traffic = reporter if request.path_params["state"] == "on" else None
+        meter.tally = tally if request.path_params["state"] == "on" else None
         return PlainTextResponse(f"{time.process_time_ns()}.")
 
     app: Any = Starlette(routes=[Route("/", respond), Route("/{state}", switch)])
     waypost.asgi.registered(app, "orders", registry=address, version="1")
-    meter = app._waypost_servers["orders"].meter
+    meter = app._waypost_hooks[0].meter
+    tally = meter.tally
     uvicorn.Server(uvicorn.Config(app, log_level="error")).run([listener])
 
 

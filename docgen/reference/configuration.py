@@ -8,9 +8,12 @@ from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
 from waypost._cli.serve.config import FILE
 from waypost._client.variables import (
+    HOST_VARIABLE,
     LANE_VARIABLE,
     NAMESPACE_VARIABLE,
+    NO_PATCH_VARIABLE,
     OVERRIDE_VARIABLE,
+    READY_PORT_VARIABLE,
     REGISTER_VARIABLE,
     TRAFFIC_VARIABLE,
     VERSION_VARIABLE,
@@ -18,7 +21,6 @@ from waypost._client.variables import (
 )
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
-from waypost.integrations._inbound.server_registration import HOST_VARIABLE
 
 VARIABLES = {
     ADDRESS_VARIABLE: (
@@ -31,7 +33,15 @@ VARIABLES = {
     ),
     HOST_VARIABLE: (
         "Detected",
-        "The host that a server integration registers, unless the code passes `host`.",
+        "The host that commands and hooks register, unless they get `--host` or `host`.",
+    ),
+    READY_PORT_VARIABLE: (
+        "",
+        "The [readiness port](../how-to/deploy-services.md#readiness) of commands and hooks.",
+    ),
+    NO_PATCH_VARIABLE: (
+        "",
+        "The libraries that Waypost must not patch, separated by commas, or `all`.",
     ),
     LANE_VARIABLE: (
         "",

@@ -49,6 +49,7 @@ from waypost._client.namespace import verbatim
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
 from waypost._protocol.baggage import BAGGAGE_HEADER, with_lane
+from waypost._protocol.call_target import TARGET_HEADER, target_of
 from waypost._protocol.concealed import conceal
 from waypost._protocol.destinations import full_host_of
 from waypost._protocol.host_port import url_host
@@ -56,7 +57,6 @@ from waypost._protocol.http_methods import SAFE_METHODS
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
-from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._outbound.balancer import (
     Balancer,
     CallRouter,

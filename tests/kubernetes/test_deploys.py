@@ -51,6 +51,8 @@ class Shop:
         manifest["spec"]["replicas"] = self.replicas
         pod = manifest["spec"]["template"]["spec"]
         command = "python -m uvicorn asgi:app --host 0.0.0.0 --no-access-log"
+        if self.replicas == 1:  # The larger Deployment has only the hook in its code.
+            command = f"waypost run orders --port 8000 -- {command}"
         changes = self._with_code(pod["containers"][0], command)
         pod |= changes | {"volumes": pod["volumes"] + changes["volumes"]}
         self.namespace.apply(manifest)

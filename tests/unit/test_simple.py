@@ -16,8 +16,8 @@ import pytest
 from tests.support.echo_app import App
 from tests.support.processes import run_process
 from waypost._protocol.host_port import split_host_port
+from waypost._serving.sockets import own_listener
 from waypost.errors import Invalid, NoInstance, Unavailable
-from waypost.integrations._inbound.own_sockets import own_addresses
 from waypost.model import Instance
 from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry, url_of
 
@@ -344,10 +344,10 @@ def test_embedded_registry_serves_others_until_it_is_closed() -> None:
             guest.register("s13", "http://127.1.0.1:1")
             assert owner.get_services("s13") == ["http://127.1.0.1:1"]
         address = split_host_port(owner.address)
-        assert address in own_addresses()
+        assert own_listener(address[1])
     owner.close()
 
-    assert address not in own_addresses()  # Another process may already listen there.
+    assert not own_listener(address[1])  # Another process may already listen there.
     with ServiceRegistry("127.0.0.1:1", timeout=1) as late, pytest.raises(Unavailable):
         late.register("s13", "http://127.1.0.1:1", wait=0)
     with pytest.raises(Invalid, match="embedded"):

@@ -38,7 +38,7 @@ from waypost._server.agent import app as agent_app
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import NATIVE_PORT, ServerConfig
-from waypost.integrations._inbound.server_registration import DRAIN_S, LINGER_S
+from waypost._serving.settings import CONFIRM_S, LINGER_S
 from waypost.integrations.httpx2 import AsyncTransport
 
 LOGIN_S: Final = 30
@@ -232,7 +232,7 @@ class PythonProvider(Provider):
 
     @property
     def passes_probe(self) -> bool:
-        """Whether ``/.waypost-ready`` would succeed."""
+        """Whether the readiness port would return 200."""
         return super().is_ready and self._polling.done() and self._polling.result()
 
     async def _poll_until_ready(self, registry: waypost.Registry) -> bool:
@@ -253,7 +253,7 @@ class PythonProvider(Provider):
             yield
             self._polling.cancel()
             with suppress(waypost.WaypostError):
-                self.on_drained(self, await self.registration.drain(DRAIN_S))
+                self.on_drained(self, await self.registration.drain(CONFIRM_S))
             await asyncio.sleep(LINGER_S)
 
 

@@ -33,6 +33,7 @@ from waypost._protocol.routing import Split, shares_text, state_text
 from waypost._protocol.statuses import FAILURES, STATUSES
 from waypost._protocol.traffic import sources_text
 from waypost._protocol.wire import Inspect
+from waypost._serving.settings import OTHER_PORTS_KEY
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_pickable, lane_name
 
@@ -161,6 +162,7 @@ def _as_json(shown: _Description) -> dict[str, object]:
         "called_by": shown.details.called_by,
         "history": shown.changes,
         "problems": shown.details.problems,
+        "guessed_ports": _guessed_ports(shown.records),
         "hidden": shown.hidden,
     }
 
@@ -184,7 +186,8 @@ def _print(shown: _Description) -> None:
             styled(f"{each.kind}: {each.message}", output.problem_color(each))
             for each in details.problems
         ]
-        + [styled(f"Lane {lane}: {why}", "yellow") for lane, why in details.lane_faults.items()],
+        + [styled(f"Lane {lane}: {why}", "yellow") for lane, why in details.lane_faults.items()]
+        + [styled(text, "yellow") for text in _guessed_ports(shown.records)],
     }
     width = max(map(len, facts))
     for label, lines in facts.items():
@@ -201,6 +204,15 @@ def _print(shown: _Description) -> None:
         click.echo()
         rows = rows_of(shown.changes, with_service=False)[-_ROWS_MAX:]
         output.print_table(HEADINGS, rows, *([] if details.may_inspect else [_HIDDEN["actors"]]))
+
+
+def _guessed_ports(records: list[Record]) -> list[str]:
+    return [
+        f"Port {each.instance.port} of {each.instance.id} was guessed, but it also listens "
+        f"on {others}. Pass --port to 'waypost run'."
+        for each in records
+        if (others := each.instance.meta.get(OTHER_PORTS_KEY))
+    ]
 
 
 def _declaration_text(declared: DeclaredService | None) -> str:

@@ -59,11 +59,11 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Excludes("--undo", "--reason --deadline"),
         Needs("--overrides", "--undo"),
     ),
-    "register": (Needs("--check-interval", "--check"),),
+    "register": (Needs("--check-interval", "--check"), Excludes("--ttl=0", "--ready-port")),
     "run": (
         Needs("--check-interval", "--check"),
         Needs("--port --host --id --weight --tag --meta --ttl --check --mcp --a2a", "NAME"),
-        Needs("--drain --linger --stop-signal --load-from", "NAME"),
+        Needs("--drain --linger --stop-signal --load-from --ready-port", "NAME"),
     ),
     "secure": (Excludes("--back", "--enforce --anyway"),),
     "serve": (

@@ -108,13 +108,15 @@ def namespace_option(command: _F) -> _F:
 
 
 def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+    if text is None:
+        return None
     from waypost._client.namespace import chosen_namespace
 
     # An unset shell variable must not select the services outside all namespaces.
     if text == "":
         raise click.BadParameter("The namespace is empty. Pass a name, or '/' for no namespace.")
     try:
-        return None if text is None else chosen_namespace(text)[0]
+        return chosen_namespace(text)[0]
     except Invalid as error:
         raise click.BadParameter(error.message) from None
 

@@ -1,16 +1,13 @@
 """Helpers for finding out whether a port is in use and which process is listening on it.
 
-The lookup uses Linux's /proc (see proc(5)). ``net/tcp`` lists the inode of the listening socket,
-and the owning process has a link to that inode in its ``fd`` directory. Other systems use psutil.
 The owner cannot be found if it belongs to another user.
 """
 
 import contextlib
 import errno
 import socket
-import struct
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -18,12 +15,9 @@ import msgspec
 
 from waypost._client.host_names import address_family
 from waypost._protocol.host_port import join_host_port
+from waypost._serving.sockets import listening_process
 
 _PROC: Final = Path("/proc")
-_TCP: Final = ("tcp", "tcp6")
-_UDP: Final = ("udp", "udp6")
-_LOCAL, _STATE, _QUEUES, _INODE = 1, 3, 4, 9
-_LISTEN: Final = "0A"
 _COMMAND_CHARS_MAX: Final = 80
 """The maximum length of a process's command line in an error message.
 
@@ -55,14 +49,8 @@ def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
                 if any(s.status == psutil.CONN_LISTEN and s.laddr.port == port for s in sockets):
                     return PortHolder(each.pid, " ".join(each.cmdline()))
         return None
-    inodes = {fields[_INODE] for fields in _listening(port, proc)}
-    if not inodes:
-        return None
-    targets = {f"socket:[{inode}]" for inode in inodes}
-    for process in proc.iterdir():
-        if process.name.isdigit() and not targets.isdisjoint(_open_files(process)):
-            return PortHolder(int(process.name), _command_of(process))
-    return None
+    pid = listening_process(port, proc)
+    return None if pid is None else PortHolder(pid, _command_of(proc / str(pid)))
 
 
 def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -> str:
@@ -111,56 +99,6 @@ def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
             except OSError as error:
                 return error.errno == errno.EADDRINUSE
     return False
-
-
-def count_waiting(port: int) -> int:
-    """Return the number of connections waiting in the accept queue of ``port``."""
-    return sum(int(fields[_QUEUES].rpartition(":")[2], 16) for fields in _listening(port, _PROC))
-
-
-def listeners_of(pids: Iterable[int]) -> set[tuple[str, int]]:
-    """Return the TCP addresses on which some Linux processes listen."""
-    files = {file for pid in pids for file in _open_files(_PROC / str(pid))}
-    addresses: set[tuple[str, int]] = set()
-    for fields in _rows(_TCP, _PROC):
-        if fields[_STATE] == _LISTEN and f"socket:[{fields[_INODE]}]" in files:
-            digits, _, port = fields[_LOCAL].partition(":")
-            # The kernel prints an address as 32-bit numbers in the machine's byte order.
-            words = struct.iter_unpack("!I", bytes.fromhex(digits))
-            raw = b"".join(struct.pack("=I", *word) for word in words)
-            host = socket.inet_ntop(socket.AF_INET if len(raw) == 4 else socket.AF_INET6, raw)
-            addresses.add((host.removeprefix("::ffff:"), int(port, 16)))
-    return addresses
-
-
-def takes_datagrams(port: int) -> bool:
-    """Return True if a UDP socket is bound to ``port``."""
-    return bool(_sockets(port, _UDP, _PROC))
-
-
-def _listening(port: int, proc: Path) -> list[list[str]]:
-    return [fields for fields in _sockets(port, _TCP, proc) if fields[_STATE] == _LISTEN]
-
-
-def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
-    """Return the fields of each /proc/net row that describes a socket bound to ``port``."""
-    return [row for row in _rows(tables, proc) if int(row[_LOCAL].rpartition(":")[2], 16) == port]
-
-
-def _rows(tables: tuple[str, ...], proc: Path) -> list[list[str]]:
-    found: list[list[str]] = []
-    for table in tables:
-        with contextlib.suppress(OSError):
-            lines = (proc / "net" / table).read_text("ascii").splitlines()[1:]
-            found += [line.split() for line in lines]
-    return found
-
-
-def _open_files(process: Path) -> Iterator[str]:
-    with contextlib.suppress(OSError):  # Skip a process that has exited or belongs to another user.
-        for descriptor in (process / "fd").iterdir():
-            with contextlib.suppress(OSError):
-                yield str(descriptor.readlink())
 
 
 def _command_of(process: Path) -> str:

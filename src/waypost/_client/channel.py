@@ -128,7 +128,7 @@ class Channel:
         self._has_connected = self._has_skipped = False
         self.refusal: Unavailable | None = None
         """The latest rejection of the connection string since the last successful connection."""
-        self._is_closed = False
+        self._is_closed = self._is_suspended = False
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._leave: asyncio.Future[None] = self._loop.create_future()
@@ -322,6 +322,15 @@ class Channel:
         if not self._leave.done():
             self._leave.set_result(None)
 
+    def suspend(self, why: str) -> None:
+        """Disconnect for a reason, so that the registry sees silence. Pass "" to connect again."""
+        if self._is_suspended != bool(why):
+            self._is_suspended = bool(why)
+            self._interrupt_attempt()
+            self._notify_waiters()
+        if why and (connection := self.connection) is not None:
+            connection.abort(why)
+
     def hurry(self, within_ms: int) -> None:
         """Cap the delay between reconnection attempts at ``within_ms``."""
         self._failover.hurry(within_ms)
@@ -351,6 +360,8 @@ class Channel:
     async def _run(self) -> None:
         self._prefetch_names()
         while not self._is_static:
+            while self._is_suspended:
+                await self._changed.wait()
             attempt = self._failover.next()
             try:
                 connection = await self._connect(attempt)

@@ -135,6 +135,23 @@ def after_fork(callback: Callable[[], object]) -> None:
     _callbacks.append(callback)
 
 
+def close_in_children(socket: Any) -> None:
+    """Keep forked children from holding a socket open after this process has closed it."""
+    _private_sockets.difference_update(
+        [each for each in _private_sockets.copy() if each.fileno() < 0]
+    )
+    _private_sockets.add(socket)
+
+
+def _release_sockets() -> None:
+    # The descriptors stay in use, because the objects that own them will close them.
+    while _private_sockets:
+        if (descriptor := _private_sockets.pop().fileno()) >= 0:
+            null = os.open(os.devnull, os.O_RDWR)
+            os.dup2(null, descriptor, inheritable=False)
+            os.close(null)
+
+
 def _run_callbacks() -> None:
     global _pid  # noqa: PLW0603
     if _pid != os.getpid():
@@ -143,7 +160,8 @@ def _run_callbacks() -> None:
             callback()
 
 
-_callbacks: list[Callable[[], object]] = [hub_cleanups.clear]
+_private_sockets: Final[set[Any]] = set()
+_callbacks: list[Callable[[], object]] = [hub_cleanups.clear, _release_sockets]
 _c_callbacks: list[object] = []
 """References that keep callbacks alive while the C library may call them."""
 _pid = os.getpid()

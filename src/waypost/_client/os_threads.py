@@ -12,7 +12,6 @@ threads therefore wait for a ``Flag`` without their hubs, and destroy no hub dur
 """
 
 import _thread
-import asyncio
 import atexit
 import sys
 import threading
@@ -20,10 +19,13 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from waypost._client.application import note_hub, own_threads, report_fault
 from waypost.errors import Invalid
+
+if TYPE_CHECKING:
+    import asyncio
 
 _T = TypeVar("_T")
 
@@ -184,8 +186,10 @@ def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = F
     return has_ended
 
 
-def run_in_thread(target: Callable[[], object], name: str) -> asyncio.Future[None]:
+def run_in_thread(target: Callable[[], object], name: str) -> "asyncio.Future[None]":
     """Run a function on a new daemon thread, and return a future of the running event loop."""
+    import asyncio  # A WSGI worker imports this module, and does not need asyncio.
+
     future = OsFuture[None]()
     future.set_running_or_notify_cancel()
     wrapped = asyncio.wrap_future(future)

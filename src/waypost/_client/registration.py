@@ -342,7 +342,6 @@ class RegistrationRequest:
         self._has_default_id = id is None
         self._desired: DesiredInstance | None = None
         """The desired state of the instance, once it has been added to the session."""
-        self._test: asyncio.Task[bool] | None = None
 
     def go_on_from(self, instance_id: str, incarnation: int) -> None:
         """Reuse the instance id and incarnation number of another worker process.
@@ -365,10 +364,6 @@ class RegistrationRequest:
         except BaseException:
             self.give_up()
             raise
-
-    async def has_failed_test(self) -> bool:
-        """Wait for the registry's connection test, and return True if it has logged a failure."""
-        return self._test is not None and await self._test
 
     def give_up(self) -> None:
         """Cancel the registration.
@@ -411,7 +406,7 @@ class RegistrationRequest:
                 error,
             )
         desired.is_denial_final = False
-        self._test = session.verify(desired)
+        session.verify(desired)
         return Registration(session, desired)
 
     async def _is_reached(self) -> bool:

@@ -103,7 +103,7 @@ class ClientSession:
         """
         self._alone: Due | None = None
         self._changed = asyncio.Event()
-        self._verifying: set[asyncio.Task[bool]] = set()
+        self._verifying: set[asyncio.Task[None]] = set()
         self._verify_from = 0.0
         """The event loop's time until which the node has no room for address tests."""
         self._loop = asyncio.get_running_loop()
@@ -259,40 +259,39 @@ class ClientSession:
             future = self._writes.enqueue(due.command)
             future.add_done_callback(partial(self._on_response, due))
 
-    def verify(self, desired: DesiredInstance) -> asyncio.Task[bool] | None:
-        """Start a task that warns and returns True if the registry cannot reach the instance."""
+    def verify(self, desired: DesiredInstance) -> None:
+        """Start a task that warns if the registry cannot reach the instance."""
         if desired.instance.port == PLACEHOLDER_PORT or not self.registers:
-            return None
+            return
         task = start_task("connection test", partial(self._verify, desired))
         self._verifying.add(task)
         task.add_done_callback(self._verifying.discard)
-        return task
 
-    async def _verify(self, desired: DesiredInstance) -> bool:
+    async def _verify(self, desired: DesiredInstance) -> None:
         while desired.state == "pending":
             await self._changed.wait()
         instance, connection = desired.instance, self._connection
         # A node on another machine cannot test a loopback address.
         if connection and is_loopback(instance.host) and not is_loopback(connection.local_host):
             warn_about_loopback(instance.host, instance.port)
-            return False
+            return
         if self._loop.time() < self._verify_from:
-            return False
+            return
         body = wire.encode(provider_wire.Verify(instance.service, instance.id))
         verified = provider_wire.Verified(False, "not checked", "")
         for after_s in VERIFY_AFTER_S:
             await asyncio.sleep(after_s)
             if desired.state != "registered" or self._connection is None:
-                return False
+                return
             try:
                 verified = provider_wire.decode_verified(
                     await self._connection.request(wire.VERIFY, body)
                 )
             except WaypostError as error:
                 log.debug("Could not verify that %s is reachable. %s", instance.id, error)
-                return False
+                return
             if verified.reachable:
-                return False
+                return
         log.warning(
             "%s is registered at %s, but failed the registry's connection test. %s If consumers "
             "cannot connect either, set host= to an address that they can reach, and listen on it.",
@@ -300,7 +299,6 @@ class ClientSession:
             join_host_port(instance.host, instance.port),
             verified.why,
         )
-        return True
 
     # ChannelListener callbacks
 

@@ -6,12 +6,11 @@ any message. The work must be able to start again after an exception at any poin
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 
 from waypost._client.application import report_fault
-from waypost._client.os_threads import Flag
-from waypost.errors import WaypostError
 
 _T = TypeVar("_T")
 
@@ -36,16 +35,20 @@ async def supervise(name: str, work: Callable[[], Awaitable[_T]]) -> _T:
         await asyncio.sleep(RESTART_S)
 
 
-def supervise_blocking(name: str, work: Callable[[], _T], stopping: Flag) -> _T:
-    """Run ``work`` until it returns, raises a ``WaypostError``, or fails after ``stopping``."""
-    while True:
-        try:
-            return work()
-        except Exception as error:
-            if isinstance(error, WaypostError) or stopping.is_set:
-                raise
-            report_fault(f"the {name} task")
-        stopping.wait(RESTART_S)
+async def cancel_and_wait(task: "asyncio.Task[Any]") -> None:
+    """Cancel a task and wait for it, discarding any exception that it raised."""
+    task.cancel()
+    await asyncio.wait([task])
+    if not task.cancelled():
+        task.exception()
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
+    """Wait until an event is set or the timeout expires, and clear the event."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    event.clear()
 
 
 def _repair_cancellation() -> None:

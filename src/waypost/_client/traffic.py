@@ -7,7 +7,7 @@ A process may exit without closing its client, or be frozen, as soon as its call
 first call to each service is therefore reported before it returns, and so is the first after a
 pause.
 
-The client of a server hook makes no calls. It reports the requests that its process has served.
+The client that owns a hooked server's instance makes no calls. It reports that server's requests.
 """
 
 import asyncio
@@ -75,16 +75,7 @@ class TrafficReporter:
         self._began_s = self._loop.time()
         self._interval_s = 0.0
         self._is_closed = False
-        self._complete: Callable[[], None] | None = None
-
-    def report_as_provider(self, complete: Callable[[], None]) -> None:
-        """Report the tally as the requests that this process serves. Any thread may call this.
-
-        ``complete`` brings the tally up to date before each report. The timer always runs from now
-        on, so a request need not call ``schedule``.
-        """
-        self._complete = complete
-        self.schedule()
+        self.source: TrafficSource = "python"
 
     def schedule(self) -> None:
         """Make sure that a report will follow. Any thread may call this method."""
@@ -181,12 +172,7 @@ class TrafficReporter:
         self.tally.count_open_streams(monotonic_ns())
         if self.tally.uncounted:
             self.schedule()
-        source: TrafficSource = "python"
-        if self._complete is not None:
-            source = "provider"
-            self.schedule()
-            self._complete()
-        reports = self.tally.take_reports(source, own_name(self._namespace.name), period_ms)
+        reports = self.tally.take_reports(self.source, own_name(self._namespace.name), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return

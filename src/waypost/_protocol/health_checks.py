@@ -74,12 +74,6 @@ A shorter interval would detect failures sooner, but would put more load on the 
 """
 TIMEOUT_MS_DEFAULT: Final = 10_000
 """The default probe timeout. Consul uses the same default for HTTP and TCP checks."""
-PROBE_HEADER: Final = "waypost-probe"
-"""The header that is added to every HTTP health probe.
-
-A check can target the registry's own HTTP API. The registry uses this header to recognize such
-probes, so that it does not give them the permissions of a local client.
-"""
 
 ALIVE: Final = "serfHealth"
 """The id of the check that shows whether a machine is alive. The name is Consul's.

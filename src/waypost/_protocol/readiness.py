@@ -6,8 +6,6 @@ import msgspec
 
 from waypost.model import ServiceName
 
-PROBE_PATH: Final = "/.waypost-ready"
-"""The path at which a server hook reports the readiness of its own instance."""
 READY_PREFIX: Final = "/api/v1/ready/"
 """The start of the paths at which nodes and agents report the readiness of any instance."""
 
@@ -26,7 +24,7 @@ REASONS: Final[dict[ReadyState, str]] = {
     "unreachable": "The registry has not returned a verdict. See 'waypost status'.",
     "refused": "The registry refused to register this server. See the server's log.",
 }
-"""The text for each state. The texts are fixed, because anyone who reaches a hook can read them."""
+"""The text for each state. The texts are fixed, because anyone can read a readiness port."""
 
 
 class ReadyRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -49,7 +47,7 @@ class ReadyStatus(msgspec.Struct, frozen=True):
 
 def is_readiness_url(url: str) -> bool:
     """Return True if a URL or a path reports readiness, so that it cannot also decide health."""
-    return PROBE_PATH in url or READY_PREFIX in url
+    return READY_PREFIX in url
 
 
 decode_ready = msgspec.msgpack.Decoder(ReadyRequest).decode

@@ -132,12 +132,16 @@ class Tally:
             reports.append(report)
         return reports
 
-    def _take_rows(self) -> dict[_Row, Counts]:
+    def take_attempts(self) -> dict[AttemptKey, int]:
+        """Return the counts of the attempts, and reset them."""
         empty = defaultdict[AttemptKey, int](int)
         with counter_lock:
             attempts, self.attempts = self.attempts, empty
+        return attempts.copy()
+
+    def _take_rows(self) -> dict[_Row, Counts]:
         rows = defaultdict[_Row, Counts](Counts)
-        for key, count in self._without_retracted(attempts.copy()).items():
+        for key, count in self._without_retracted(self.take_attempts()).items():
             counts, (status, bucket) = rows[key[:4]], key[4:]
             if bucket == OVERDUE:
                 counts.overdue += count

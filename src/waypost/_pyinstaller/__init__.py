@@ -14,7 +14,8 @@ from types import CodeType
 from typing import Any, Final, cast
 
 import waypost
-from waypost.integrations._instrument import clients, servers
+from waypost.integrations import _servers
+from waypost.integrations._instrument import clients
 
 PACKAGE: Final = Path(__file__).parents[1]
 # The type stub of the package hides these two tables.
@@ -48,10 +49,11 @@ def modules_for(graph: Any) -> list[str]:
     # Also bundle an integration if its library is bundled, because its name may be computed.
     wanted = _WITHOUT_LIBRARY | words | modules
     needed = [f"waypost.integrations.{name}" for name in _INTEGRATIONS if name in wanted]
+    for package in [_servers, clients] if "instrument" in words else [_servers]:
+        patches = (patch for library, patch in package.PATCHES.items() if library in modules)
+        needed += [f"{package.__name__}.{patch}" for patch in patches]
     if "instrument" in words:
-        for package in clients, servers:
-            patches = (patch for library, patch in package.PATCHES.items() if library in modules)
-            needed += [f"{package.__name__}.{patch}" for patch in patches]
+        needed.append("waypost.integrations._instrument.spawned_workers")
     if "ServiceConsumer" in words:
         needed.append("httpx2")
     if {"ServiceRegistry", "embedded"} <= words:

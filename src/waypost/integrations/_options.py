@@ -1,16 +1,17 @@
 """The options of the server hooks, and the run-time check for misspelled keyword arguments."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, TypedDict, cast
+from typing import Any, TypedDict
 
 from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
 from waypost._client.check import Check, validate_checks
 from waypost._protocol.concealed import conceal
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost._protocol.readiness import REASONS, is_readiness_url
+from waypost._serving.settings import given, service_of
 from waypost.errors import Invalid, did_you_mean
-from waypost.integrations._hook_defaults import defaults
-from waypost.model import HEALTHS, Health, split_lane
+from waypost.integrations._patches import automatic
+from waypost.model import HEALTHS, Health, validate_service
 
 
 class ServeOptions(TypedDict, total=False):
@@ -18,10 +19,12 @@ class ServeOptions(TypedDict, total=False):
 
     Attributes:
         registry: The address or connection string of the registry. Defaults to ``$WAYPOST``.
-        drain: The maximum time to wait for consumers to confirm the drain at shutdown, in seconds.
-            Defaults to 5.
+        drain: How long a stop waits for the requests in flight, in seconds. Defaults to 25, and to
+            7 for a response that is streaming.
         linger: How long to keep serving after the drain, in seconds. Defaults to 0.5. The last
             usable instance of a service skips the wait for consumers and this default.
+        ready_port: A port on which to report readiness over HTTP. Defaults to
+            ``$WAYPOST_READY_PORT``, or else to none.
         host: The address that consumers connect to. Defaults to ``$WAYPOST_INSTANCE_HOST``, then to
             the address that the server is bound to, and then to an address of this machine that
             the registry can reach.
@@ -48,6 +51,7 @@ class ServeOptions(TypedDict, total=False):
     registry: str | None
     drain: float
     linger: float
+    ready_port: int | None
     host: str | None
     id: str | None
     weight: float | None
@@ -70,12 +74,12 @@ class HookOptions(ServeOptions, total=False):
     """Options of the ``registered`` hooks for ASGI, WSGI, aiohttp, gunicorn and Celery.
 
     All keys of ``waypost.grpc.ServeOptions`` are accepted too. They are
-    ``registry``, ``drain`` (5 seconds by default), ``linger`` (0.5 seconds by default), and the
-    keyword arguments of ``Registry.register``.
+    ``registry``, ``drain``, ``linger``, ``ready_port``, and the keyword arguments of
+    ``Registry.register``.
 
     Attributes:
         port: The port to register. Defaults to the port that the server listens on. It may belong
-            to a proxy or a port mapping.
+            to a proxy or a port mapping. A server without a patch needs this option.
     """
 
     port: int
@@ -105,17 +109,14 @@ def validate_hook_options(options: HookOptions) -> None:
         raise Invalid(REASONS["circular"], field="checks")
 
 
-def service_of(name: str) -> str:
-    return split_lane(name)[0].lower()
-
-
-def with_defaults(name: str, options: ServeOptions) -> HookOptions:
-    """Add the options of ``waypost.instrument`` that a hook does not set."""
-    merged: dict[str, object] = dict(options)
-    for each, values in defaults.items():
-        if service_of(each) == service_of(name):
-            merged |= {key: value for key, value in values.items() if merged.get(key) is None}
-    return cast("HookOptions", merged)
+def checked_options(name: str, options: HookOptions) -> dict[str, Any]:
+    """Validate a hook's options, and add those of ``waypost.instrument`` that it does not set."""
+    validate_service(name)
+    validate_hook_options(options)
+    defaults = (
+        values for each, values in automatic.items() if service_of(each) == service_of(name)
+    )
+    return next(defaults, dict[str, Any]()) | given(options)
 
 
 def check_options(options: Iterable[str], known: Collection[str]) -> None:

@@ -24,9 +24,9 @@ from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, Clie
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._client.lanes import mark_of
 from waypost._protocol.baggage import BAGGAGE_HEADER
+from waypost._protocol.call_target import TARGET_HEADER
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._options import HookOptions, conceal_registry
 from waypost.integrations._outbound.aiohttp_connections import Attempt, Connector
 from waypost.integrations._outbound.aiohttp_internals import call_identity, total_timeout
@@ -63,26 +63,18 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             ``Registry.register``, such as ``port``, ``host`` and ``tags``. See ``HookOptions``.
 
     Returns:
-        ``app``, with an additional middleware and handlers for startup and shutdown.
+        ``app``, with an additional middleware.
 
     Raises:
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
     # Import the server's modules lazily, because most users of this module are clients.
-    from waypost.integrations._inbound.aiohttp_server import measure
-    from waypost.integrations._inbound.async_server import AsyncServer
+    from waypost.integrations._servers.aiohttp import measure
+    from waypost.integrations._servers.other import declare
 
     conceal_registry(options)
-    server = AsyncServer(name, options)
-
-    async def started(app: "web.Application") -> None:
-        # aiohttp freezes the application after its last startup handler has succeeded.
-        server.start(is_ready=lambda: app.frozen)
-
-    measure(app, server.registration.name, server.meter)
-    app.on_startup.insert(0, started)
-    app.on_shutdown.insert(0, lambda _: server.stop())
+    measure(app, declare(name, options))
     return app
 
 

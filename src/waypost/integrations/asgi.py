@@ -10,10 +10,11 @@ import sys
 import types
 from typing import Any, TypeVar, Unpack, cast
 
-from waypost.integrations._inbound import first_request
-from waypost.integrations._inbound.async_server import AsyncServer
-from waypost.integrations._inbound.measured_apps import AppWrapper, MeasuredAsgi, is_callable_with
+from waypost._serving.hook import hooks_in
+from waypost._serving.lifespan import follow_lifespan
+from waypost._serving.measured_apps import AppWrapper, MeasuredAsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry
+from waypost.integrations._servers.other import AppHook, declare
 
 __all__ = ["HookOptions", "registered"]
 
@@ -23,8 +24,8 @@ _App = TypeVar("_App")
 def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     """Register an ASGI application while its server is running.
 
-    The host and port are detected automatically, and all workers of a server share one instance. On
-    SIGTERM, the instance is drained before the server receives the signal.
+    The hook patches the server, which then states its address. Any other server needs ``port``. All
+    workers share one instance. On SIGTERM, it is drained before the server receives the signal.
 
     Args:
         app: The ASGI application.
@@ -41,19 +42,20 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: ``app`` is not an ASGI application, or an option is unknown.
     """
     conceal_registry(options)
-    server = AsyncServer(name, options)
     if not is_callable_with(app, "scope", "receive", "send"):
         raise TypeError(
             f"{app!r} is not an ASGI application. Pass the application itself instead of its "
             "factory, or use waypost.wsgi.registered or waypost.aiohttp.registered."
         )
+    if (hook := declare(name, options)) in hooks_in(app):
+        return app
     if not inspect.iscoroutinefunction(type(app).__call__):
-        return cast("_App", _HookedFunction(app, server))
+        return cast("_App", _HookedFunction(app, hook))
     if _is_sanic(app):
-        from waypost.integrations._inbound.sanic_server import add_listeners
+        from waypost.integrations._servers.sanic import add_listeners
 
-        add_listeners(app, server)
-    _hook_object(app, server)
+        add_listeners(app, hook)
+    _hook_object(app, hook)
     return app
 
 
@@ -61,43 +63,34 @@ def _is_sanic(app: object) -> bool:
     return "sanic" in sys.modules and isinstance(app, sys.modules["sanic"].Sanic)
 
 
-def _measured(app: Any, server: AsyncServer) -> MeasuredAsgi:
-    """Wrap an application in the middleware that starts and stops its registration."""
-    name = server.registration.name
-    server.stop_signal.hold_hypercorn()
-
-    def started_by_daphne() -> None:
-        server.cancels_requests = True
-        measured.start_without_lifespan()
-
-    measured = MeasuredAsgi(app, name, server.meter, server.start, server.stop, server.prepare)
-    if "daphne.server" in sys.modules:
-        # Django projects may import Daphne under any server, but only Daphne runs the reactor.
-        sys.modules["twisted.internet.reactor"].callLater(0, started_by_daphne)
-    first_request.request_soon(name)
-    return measured
+def _measured(app: Any, hook: AppHook) -> Any:
+    """Return a function that handles the calls of an application."""
+    handle = MeasuredAsgi(app, hook).handle
+    if "port" in hook.settings.options:
+        return follow_lifespan(handle, hook.note_startup, hook.note_shutdown)
+    return handle
 
 
 class _HookedFunction(AppWrapper):
-    def __init__(self, app: Any, server: AsyncServer) -> None:
+    def __init__(self, app: Any, hook: AppHook) -> None:
         super().__init__(app)
-        self._server, self._measured = server, _measured(app, server)
+        self._hook, self._measured = hook, _measured(app, hook)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        await self._measured.handle(scope, receive, send)
+        await self._measured(scope, receive, send)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _HookedFunction, (self._picklable_app(), self._server)
+        return _HookedFunction, (self._picklable_app(), self._hook)
 
 
-def _hook_object(app: object, server: AsyncServer) -> None:
+def _hook_object(app: object, hook: AppHook) -> None:
     base: Any = type(app)
 
     def call_app(scope: Any, receive: Any, send: Any) -> Any:
         # Look the method up for each call, because tracing libraries may patch it later.
         return base.__call__(app, scope, receive, send)
 
-    measured = _measured(call_app, server).handle
+    measured = _measured(call_app, hook)
 
     async def call_measured(_: Any, scope: Any, receive: Any, send: Any) -> None:
         await measured(scope, receive, send)
@@ -109,29 +102,24 @@ def _hook_object(app: object, server: AsyncServer) -> None:
             return reduced
         create, arguments, *state = reduced
         create, *arguments = (base if each is type(app) else each for each in (create, *arguments))
-        return _create_hooked, (server, create, *arguments), *state
+        return _create_hooked, (hook, create, *arguments), *state
 
-    # 'python main.py' may import main.py a second time, and hook the same object again.
-    name = server.registration.name
-    servers: dict[str, AsyncServer] = getattr(base, "_waypost_servers", {})
-    if name in servers:
-        servers[name].is_replaced = True
     members: dict[str, Any] = {
         "__call__": call_measured,
         "__reduce_ex__": reduce,
-        "_waypost_servers": {**servers, name: server},
+        "_waypost_hooks": (hook, *getattr(base, "_waypost_hooks", ())),
     }
     if _is_sanic(app):
-        from waypost.integrations._inbound.sanic_server import methods_for
+        from waypost.integrations._servers.sanic import methods_for
 
-        members |= methods_for(base, server)
+        members |= methods_for(base, hook)
     _override(app, members)
 
 
-def _create_hooked(server: AsyncServer, create: Any, *arguments: Any) -> Any:
+def _create_hooked(hook: AppHook, create: Any, *arguments: Any) -> Any:
     """Create and hook an object that is being unpickled, before its state is restored."""
     app = create(*arguments)
-    _hook_object(app, server)
+    _hook_object(app, hook)
     return app
 
 
@@ -140,7 +128,7 @@ def _override(app: Any, members: dict[str, Any]) -> None:
 
     Commands such as ``fastapi run`` reject a wrapper, and methods such as ``app.run()`` bypass it.
     The frameworks' middleware lists are no alternative. Middleware that is added later would run
-    first and could reject the readiness probe, and some lists never receive lifespan events.
+    first, and the hook would miss the requests that it rejects.
     """
     base = app.__class__
     namespace = {"__slots__": (), "__module__": base.__module__, **members}

@@ -5,17 +5,15 @@ Example::
     app = waypost.celery.registered(app, "mailer")
 """
 
-from importlib import import_module
-from typing import Any, TypeVar, Unpack, cast
+from typing import TypeVar, Unpack
 
 from waypost._protocol.concealed import conceal
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
-from waypost.integrations._celery_lanes import mark_published_tasks, serve_in_lane
-from waypost.integrations._inbound.own_address import Listening
-from waypost.integrations._inbound.server_registration import ServerRegistration
-from waypost.integrations._options import HookOptions, conceal_registry, with_defaults
+from waypost._serving.hook import Hook
+from waypost.integrations._celery_lanes import mark_published_tasks
+from waypost.integrations._options import HookOptions, checked_options, conceal_registry
 from waypost.integrations._outbound.balancer import Balancer, router_of
-from waypost.model import split_lane, validate_service
+from waypost.integrations._servers.celery import add_hook
+from waypost.model import validate_service
 
 __all__ = ["HookOptions", "registered", "sends_to"]
 
@@ -72,53 +70,5 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: An option is unknown.
     """
     conceal_registry(options)
-    signals = import_module("celery.signals")
-    options = with_defaults(name, options)
-    options.setdefault("port", PLACEHOLDER_PORT)
-    registration = ServerRegistration(name, None, options, protocol="")
-    service, lane = split_lane(registration.name)
-    sends_to(app, service, registry=options.get("registry"))
-    serve_in_lane(app, lane.lower())
-    found: Listening | str = "the Celery worker is not consuming tasks. Check its broker."
-
-    def starting(instance: Any, **_: object) -> None:
-        if instance.app is app:
-            registration.start(lambda: found)
-
-    def ready(sender: Any, **_: object) -> None:
-        nonlocal found
-        if sender.app is app:
-            queues = [queue.name for queue in sender.task_consumer.queues]
-            registration.details["tags"] = [*options.get("tags", ()), *queues]
-            registration.details["meta"] = {
-                "celery": sender.hostname,
-                **(options.get("meta") or {}),
-            }
-            found = Listening("", options.get("port", PLACEHOLDER_PORT))
-            registration.start(lambda: found)  # An embedded worker sends no earlier signal.
-
-    def stopping(**_: object) -> None:
-        registration.stop(drain=False)
-
-    # Celery stops its consumer steps when it loses the broker, and starts them after reconnecting.
-    class BrokerHealth(import_module("celery.bootsteps").StartStopStep):  # type: ignore[misc]
-        name = f"waypost.{registration.name}"
-        # Steps stop in reverse order. These steps can wait for the broker while they stop, so this
-        # step must start after them.
-        requires = (
-            "celery.worker.consumer.control:Control",
-            "celery.worker.consumer.gossip:Gossip",
-            "celery.worker.consumer.heart:Heart",
-        )
-
-        def start(self, _: object) -> None:
-            registration.why_unable = lambda: ""
-
-        def stop(self, _: object) -> None:
-            registration.why_unable = lambda: "the Celery worker has lost its broker"
-
-    cast("Any", app).steps["consumer"].add(BrokerHealth)
-    signals.celeryd_after_setup.connect(starting, weak=False)
-    signals.worker_ready.connect(ready, weak=False)
-    signals.worker_shutting_down.connect(stopping, weak=False)
+    add_hook(app, Hook(name, checked_options(name, options)))
     return app

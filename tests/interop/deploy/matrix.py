@@ -33,7 +33,7 @@ ROW_TIMEOUT_S = 500
 """A row needs less than a minute on an idle machine."""
 CLEAN_EXITS = (0, -signal.SIGTERM, 128 + signal.SIGTERM)
 """Some servers raise SIGTERM again after a graceful shutdown, and a shell reports that as 143."""
-_ANNOUNCEMENT = re.compile("(Waypost registered|Registered) orders/")
+_ANNOUNCEMENT = re.compile("Waypost registered orders/")
 _COMMAND_WARNING = re.compile("waypost: (?!Waiting up to)")
 """Matches the messages of ``waypost run``, except for its progress during a shutdown."""
 _GATEWAY = "10.77.0.254"

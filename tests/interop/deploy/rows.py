@@ -149,7 +149,8 @@ ROWS = [
         f"{COMMANDS['Celery']} --pool eventlet",
         refusal="does not support eventlet",
     ),
-    # Applications that do not import Waypost. With --stop-signal, the command adds no hook.
+    # Applications that do not import Waypost.
     Row("Starlette", "uvicorn", "automatic hook", f"waypost run orders -- {_PLAIN}"),
-    Row("Starlette", "uvicorn", "no hook", f"waypost run orders --stop-signal TERM -- {_PLAIN}"),
+    Row("Flask", "gunicorn", "automatic hook", f"waypost run orders -- {_GUNICORN} -c /dev/null"),
+    Row("Starlette", "uvicorn", "no hook", f"waypost run orders --no-patch all -- {_PLAIN}"),
 ]

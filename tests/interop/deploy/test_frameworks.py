@@ -21,23 +21,16 @@ SERVERS = {
 
 
 @pytest.mark.parametrize("server", SERVERS)
-async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
+async def test_server_reports_load_and_is_drained(server: str) -> None:
     async with fleet(SERVERS[server], 2) as replicas, caller("aiohttp") as call:
         endpoint, _ = replicas.client.service("orders")._live.pool.endpoints
         port = endpoint.instance.port
-        url = f"http://127.0.0.1:{port}/"
-
-        async def is_ready() -> bool:
-            status = (await call("GET", f"{url}.waypost-ready")).status
-            assert status in (200, 503)
-            return status == 200
 
         async def has_lower_weight() -> bool:
             for each in replicas.ports:  # Failures count only if another instance succeeds.
                 await call("GET", f"http://127.0.0.1:{each}/")
             return endpoint.load_weight != 1
 
-        await wait_until(is_ready)
         (replicas.folder / f"failing-{port}").touch()
         await wait_until(has_lower_weight)
 

@@ -41,6 +41,8 @@ SERVERS = {
     "hypercorn-wsgi": "hypercorn plain_apps:wsgi -b 127.0.0.1:PORT",
     "hypercorn-trio": "hypercorn plain_apps:asgi -b 127.0.0.1:PORT -k trio",
     "hypercorn-script": "python -m plain_apps hypercorn",
+    "waitress": "waitress-serve --listen 127.0.0.1:PORT plain_apps:wsgi",
+    "daphne": "daphne --port PORT plain_apps:asgi",
     "aiohttp": "python -m plain_apps aiohttp",
     "grpcio": "python -m plain_apps grpc",
     "grpcio-aio": "python -m plain_apps grpc_aio",
@@ -54,18 +56,19 @@ class Served(NamedTuple):
     reports: ProviderReports
     process: Process
     port: int
+    ready_port: int
 
     @property
     def instances(self) -> list[Instance]:
         records = self.reports.server.node.catalog.service("orders") or {}
         return [each.instance for each in records.values()]
 
-    async def get(self, path: str = "/") -> int:
+    async def get(self, port: int = 0) -> int:
         async with httpx.AsyncClient(timeout=TIMEOUT_S, verify=False) as client:
-            return (await client.get(f"http://127.0.0.1:{self.port}{path}")).status_code
+            return (await client.get(f"http://127.0.0.1:{port or self.port}")).status_code
 
     async def is_ready(self) -> bool:
-        return await self.get("/.waypost-ready") == 200
+        return await self.get(self.ready_port) == 200
 
     async def stop(self) -> None:
         self.process.send_signal(signal.SIGTERM)
@@ -76,16 +79,17 @@ class Served(NamedTuple):
 @asynccontextmanager
 async def served(line: str, directory: Path, setup: str = "") -> AsyncIterator[Served]:
     (directory / "plain_apps.py").write_text(Path(__file__).with_name("plain_apps.py").read_text())
-    port = free_port()
+    port, ready_port = free_port(), free_port()
     async with provider_reports() as reports:
         env = os.environ | {"WAYPOST": reports.address, "PORT": str(port), "SETUP": setup}
+        env["WAYPOST_READY_PORT"] = str(ready_port)
         env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
         env["PYTHONPATH"] = f"{directory}:{env.get('PYTHONPATH', '')}"
         command = line.replace("PORT", str(port)).split()
         with Process(command, own_group=True, env=env, cwd=directory) as process:
             try:
                 await asyncio.to_thread(process.wait_for_stderr, "Waypost registered")
-                yield Served(reports, process, port)
+                yield Served(reports, process, port, ready_port)
             finally:
                 print(process)
 
@@ -96,14 +100,13 @@ async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path
     prefix, setup = (RUN, "") if way == "command" else ("", INSTRUMENT)
     async with served(f"{prefix} {SERVERS[name]}", tmp_path, setup) as server:
         assert [(each.port, each.version) for each in server.instances] == [(server.port, "1")]
+        await wait_until(server.is_ready, "the server is ready")
         if "grpc" in name:
             async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
                 await channel.unary_unary("/Orders/Echo")(b"")
         else:
-            await wait_until(server.is_ready, "the server is ready")
             await server.get()
-        if name != "uvicorn-workers":  # The second worker may respond before it reports.
-            await wait_until(lambda: server.reports.total().requests, "the request is reported")
+        await wait_until(lambda: server.reports.total().requests, "the request is reported")
         async with (
             waypost.connect(server.reports.address) as client,
             client.watch("orders") as watch,
@@ -139,16 +142,19 @@ async def test_worker_sends_its_last_report(name: str, tmp_path: Path) -> None:
         assert (await server.reports.take()).requests == 1
 
 
-async def test_reloader_registers_the_new_code(tmp_path: Path) -> None:
+async def test_reloader_keeps_the_instance(tmp_path: Path) -> None:
     def is_reloaded() -> bool:
         if "reloading" not in server.process.err:  # The reloader may not be watching yet.
             (tmp_path / "plain_apps.py").touch()
-        return server.process.err.count("Waypost registered") > 1
+        return [each.version for each in server.instances] == ["2"]
 
-    async with served(f"{RUN} {SERVERS['Django-reload']}", tmp_path) as server:
+    (tmp_path / "VERSION").write_text("1")
+    setup = "os.environ['WAYPOST_VERSION'] = open('VERSION').read()"
+    async with served(f"{RUN} {SERVERS['Django-reload']}", tmp_path, setup) as server:
+        (tmp_path / "VERSION").write_text("2")
         await wait_until(is_reloaded, "the server has restarted")
 
-        assert len(server.instances) == 1
+        assert server.process.err.count("Waypost registered") == 1
 
 
 async def test_celery_worker_is_registered(tmp_path: Path) -> None:
@@ -180,7 +186,7 @@ async def test_first_of_several_servers_is_registered(tmp_path: Path) -> None:
     first = free_port()
     line = f"{RUN} python -m plain_apps several {first} {free_port()}"
     async with served(line, tmp_path) as server:
-        await wait_until(lambda: server.process.err.count("Select a server") == 2, "it warns")
+        await wait_until(lambda: "Choose one with --port" in server.process.err, "it warns")
 
         assert [(each.port, each.meta["protocol"]) for each in server.instances] == [
             (first, "grpc")
@@ -206,11 +212,14 @@ async def test_port_selects_a_server(tmp_path: Path) -> None:
     ],
     ids=["hook", "function", "variable", "worker"],
 )
-async def test_reload_updates_the_version(config: str, setup: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("prefix", ["", RUN], ids=["alone", "command"])
+async def test_reload_updates_the_version(
+    prefix: str, config: str, setup: str, tmp_path: Path
+) -> None:
     start = "import waypost; V = open('VERSION').read()\n"
     (tmp_path / "gunicorn.conf.py").write_text(start + config)
     (tmp_path / "VERSION").write_text("1")
-    async with served(SERVERS["gunicorn"], tmp_path, start + setup) as server:
+    async with served(f"{prefix} {SERVERS['gunicorn']}", tmp_path, start + setup) as server:
         assert [each.version for each in server.instances] == ["1"]
         (tmp_path / "VERSION").write_text("2")
         server.process.send_signal(signal.SIGHUP)

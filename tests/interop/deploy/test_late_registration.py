@@ -5,7 +5,7 @@ import pytest
 from tests.interop.deploy.fleet import COMMANDS, START_TIMEOUT_S, Fleet, empty_fleet
 from tests.support.waiting import wait_until
 
-WARN_SOON = "from waypost.integrations._inbound import startup\nstartup.WARN_S = 0.2\n"
+WARN_SOON = "from waypost._serving import settings\nsettings.WARN_S = 0.2\n"
 BLOCK = "import time\ntime.sleep(600)\n"
 BLOCKED_STARTUP = """
 import asyncio, waypost
@@ -38,19 +38,17 @@ GUNICORN = """
 import time, waypost
 when_ready, post_fork = waypost.gunicorn.registered("orders"), lambda _, __: time.sleep(600)
 """
-STARTING = "the application's startup has not finished"
+STARTING = "has not finished starting"
 CASES = {
     "uvicorn": ("uvicorn late:app --port 8000", ASGI, STARTING),
     "granian": ("granian late:app --port 8000 --interface asgi", ASGI, STARTING),
     "aiohttp": ("python late.py", AIOHTTP, STARTING),
     "sanic": ("sanic late:app --port 8000 --single-process", SANIC, STARTING),
-    "asgi import": ("hypercorn late:app -b 127.0.0.1:8000", f"{ASGI}\n{BLOCK}", "the server is"),
-    "wsgi import": ("flask --app late:hooked run --port 8000", WSGI + BLOCK, "the server is still"),
-    "unhooked": ("waitress-serve --listen 127.0.0.1:8000 late:other", WSGI, "the application does"),
-    "unix": ("waitress-serve --unix-socket socket late:hooked", WSGI, "this process has no"),
-    "uwsgi": ("uwsgi --module late --http-socket :8000 --lazy-apps", WSGI + BLOCK, "uWSGI is"),
-    "gunicorn": ("gunicorn shop.wsgi:app -c late.py -b 127.0.0.1:8000", GUNICORN, "no gunicorn"),
-    "celery": ("celery --app late worker --concurrency 1", CELERY, "the Celery worker is not"),
+    "unhooked": ("waitress-serve --listen 127.0.0.1:8000 late:other", WSGI, "no supported server"),
+    "unix": ("waitress-serve --unix-socket socket late:hooked", WSGI, "no TCP port"),
+    "uwsgi": ("uwsgi --module late --http-socket :8000 --lazy-apps", WSGI + BLOCK, STARTING),
+    "gunicorn": ("gunicorn shop.wsgi:app -c late.py -b 127.0.0.1:8000", GUNICORN, "no worker has"),
+    "celery": ("celery --app late worker --concurrency 1", CELERY, STARTING),
 }
 
 
@@ -65,7 +63,7 @@ async def test_late_registration_logs_the_reason(case: str) -> None:
     async with empty_fleet(command, 1) as fleet:
         (fleet.folder / "late.py").write_text(WARN_SOON + source)
 
-        await run_until_logged(fleet, f"orders is not registered yet, because {reason}")
+        await run_until_logged(fleet, reason)
 
 
 async def test_unreachable_registry_is_named() -> None:

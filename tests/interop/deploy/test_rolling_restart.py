@@ -86,11 +86,11 @@ def _instance(cli: Cli, registry: str, server: str, port: int) -> Iterator[Proce
     """Run a server under ``waypost run``, and enter the block once it is registered."""
     command = SERVERS[server].format(port=port).split()
     place = ["--host", "127.0.0.1", "--port", str(port), "--id", f"web-{port}"]
-    place += ["--stop-signal", "TERM"]  # This option selects the wrapper instead of the hook.
+    place += ["--no-patch", "all"]
     with cli.start(
         "run", "web", *place, "--", sys.executable, "-m", *command, server=registry
     ) as running:
-        running.wait_for_stderr("Registered web/")
+        running.wait_for_stderr("Waypost registered web/")
         yield running
 
 

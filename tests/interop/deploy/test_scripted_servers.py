@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from tests.interop.deploy.fleet import START_TIMEOUT_S, empty_fleet
+from tests.interop.deploy.fleet import empty_fleet
 from tests.support.waiting import wait_until
 
 WSGI = """
@@ -34,20 +34,9 @@ if os.fork():
 uvicorn.run(asgi.app, port=8000, lifespan="off")
 """,
 }
-JOB = f"""{WSGI}
-from waypost.integrations._inbound import forked_servers
-listener = socket.create_server(("127.0.0.1", 8000))
-looks, look = [], forked_servers.own_addresses
-forked_servers.own_addresses = lambda: looks.append(None) or look()
-subprocess.run("true", preexec_fn=lambda: print("exec:", threading.active_count(), flush=True))
-if not os.fork():
-    while len(looks) < 3 and threading.enumerate()[-1].name == "waypost fork":
-        time.sleep(0.01)
-    print("job:", *(thread.name for thread in threading.enumerate()[1:]), flush=True)
-    os._exit(0)
-os.wait()
-"""
-TWO_SERVERS = f"""{WSGI}
+TWO_SERVERS = """
+import os, time, waypost
+app = waypost.wsgi.registered(print, "orders", port=8000)
 from wsgiref.simple_server import make_server
 with make_server("127.0.0.1", 8000, app) as server:
     server.timeout = 0.01
@@ -55,7 +44,7 @@ with make_server("127.0.0.1", 8000, app) as server:
         server.handle_request()
 while os.path.exists("stop"):
     time.sleep(0.01)
-make_server("127.0.0.1", int(os.environ["SECOND"]), app).serve_forever()
+make_server("127.0.0.1", 8000, app).serve_forever()
 """
 
 
@@ -71,22 +60,11 @@ async def test_server_in_a_forked_child_registers(case: str) -> None:
         assert "Traceback" not in fleet.log
 
 
-async def test_child_without_a_socket_of_its_own_does_not_search() -> None:
-    async with empty_fleet(python(JOB), 1) as fleet:
-        fleet.spawn(fleet.ports[0])
-        await wait_until(lambda: "job:" in fleet.log, timeout_s=START_TIMEOUT_S)
-
-        assert "exec: 1\n" in fleet.log
-        assert "job: waypost fork" in fleet.log
-
-
-async def test_registration_follows_the_servers_of_a_script() -> None:
-    async with empty_fleet(python(TWO_SERVERS), 2) as fleet:
-        first, second = fleet.ports
-        fleet.environment["SECOND"] = str(second)
-        await fleet.start(first)
+async def test_registration_follows_the_port_of_a_server_without_a_patch() -> None:
+    async with empty_fleet(python(TWO_SERVERS), 1) as fleet:
+        await fleet.start(*fleet.ports)
 
         (fleet.folder / "stop").touch()
         await wait_until(lambda: not fleet.records)
         (fleet.folder / "stop").unlink()
-        await wait_until(lambda: fleet.serving == [second])
+        await wait_until(lambda: fleet.serving == fleet.ports)

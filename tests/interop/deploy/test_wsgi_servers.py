@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import time
-from types import SimpleNamespace
 
 import pytest
 
@@ -17,9 +16,6 @@ from tests.interop.deploy.fleet import COMMANDS, START_TIMEOUT_S, Fleet, empty_f
 from tests.support.callers import caller
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
-from waypost.integrations._inbound import gunicorn_workers
-from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
-from waypost.integrations._inbound.load_meter import LoadMeter
 
 UWSGI = "uwsgi --module shop.caller:app --http-socket 127.0.0.1:8000"
 BUSY_CLIENT_THREAD = """
@@ -39,15 +35,16 @@ for _ in range(3):
 """
 GEVENT = """
 from gevent import monkey; monkey.patch_all()
-import gevent, gevent.pywsgi, shop.caller
-server = gevent.pywsgi.WSGIServer("127.0.0.1:8000", shop.caller.app)
+import gevent, gevent.pywsgi, shop.caller, waypost
+app = waypost.wsgi.registered(shop.caller.app, "orders", port=8000)
+server = gevent.pywsgi.WSGIServer("127.0.0.1:8000", app)
 gevent.signal_handler(15, server.stop)
 server.serve_forever()
 print("stopped by its own handler")
 """
 STOPPED_WHILE_BOOTING = """
 import os, signal, time, waypost
-from waypost.integrations._inbound import server_registration as module
+from waypost._serving import owner as module
 def stop():
     os.kill(os.getppid(), signal.SIGTERM)
     os.kill(os.getpid(), signal.SIGTERM)
@@ -127,8 +124,10 @@ async def test_running_request_finishes_after_the_drain(command: str) -> None:
         async with replicas.client.watch("orders") as watch:
             await watch.ready()
             stopping = asyncio.create_task(replicas.stop(port))
-            seen = [await anext(watch) for _ in range(3)]
-        (replicas.folder / "holding").unlink()
+            seen = [await anext(watch) for _ in range(2)]
+            await wait_until(lambda: "Waiting up to" in replicas.log)
+            (replicas.folder / "holding").unlink()
+            seen.append(await anext(watch))
 
         assert [change.kind for change in seen] == ["up", "changed", "down"]
         assert seen[1].record.health == "draining"
@@ -227,10 +226,10 @@ async def test_uwsgi_without_connection_close_warns_once() -> None:
 async def test_script_that_imports_the_application_is_silent() -> None:
     script = """
 import os, time, waypost
-from waypost.integrations._inbound import startup
-looks, note = [], startup.DelayWarning.note
-startup.WARN_S, startup.DelayWarning.note = 0, lambda *args: looks.append(note(*args))
-waypost.wsgi.registered(print, "orders", port=int(os.environ["PORT"]))
+from waypost.integrations._servers import other
+looks, look = [], other.listeners_of
+other.WARN_S, other.listeners_of = 0, lambda pids: looks.append(None) or look(pids)
+waypost.wsgi.registered(print, "orders")
 while len(looks) < 3:
     time.sleep(0.01)
 """
@@ -244,43 +243,20 @@ async def test_gunicorn_is_critical_while_its_workers_hang_after_a_reload() -> N
         (replicas.folder / "stuck").touch()
         replicas.processes[replicas.ports[0]].send_signal(signal.SIGHUP)
         await wait_until(lambda: healths(replicas) == ["critical"], timeout_s=START_TIMEOUT_S)
-        assert replicas.records[0].why == "gunicorn has no working worker"
+        assert replicas.records[0].why == "the server does not accept requests"
 
         (replicas.folder / "stuck").unlink()
         await wait_until(lambda: healths(replicas) == ["passing"])
 
 
-async def test_preloading_gunicorn_is_critical_while_its_worker_is_stopped() -> None:
+async def test_preloading_gunicorn_is_silent_while_its_worker_is_stopped() -> None:
     async with fleet("gunicorn wsgi:app -b 127.0.0.1:8000 -c python:shop --preload", 1) as replicas:
         worker = int(subprocess.getoutput(f"pgrep -P {replicas.processes[replicas.ports[0]].pid}"))
         os.kill(worker, signal.SIGSTOP)
-        await wait_until(lambda: healths(replicas) == ["critical"], timeout_s=START_TIMEOUT_S)
+        await wait_until(lambda: replicas.records[0].suspect, timeout_s=START_TIMEOUT_S)
 
         os.kill(worker, signal.SIGCONT)
-        await wait_until(lambda: healths(replicas) == ["passing"])
-
-
-@pytest.mark.parametrize(
-    ("lifetime_s", "serves", "is_able"),
-    [(1000, False, True), (0.5, True, True), (0.5, False, False)],
-)
-def test_only_a_crash_loop_makes_loaded_workers_unable(
-    monkeypatch: pytest.MonkeyPatch, lifetime_s: float, serves: bool, is_able: bool
-) -> None:
-    now_s, meter, arbiter = 0.0, LoadMeter(), SimpleNamespace(WORKERS={}, num_workers=1)
-    meter.completed = serves
-    monkeypatch.setattr(gunicorn_workers, "monotonic", lambda: now_s)
-    monkeypatch.setattr(gunicorn_workers, "atexit", SimpleNamespace(register=lambda call: call()))
-    workers = GunicornWorkers(arbiter)
-    arbiter.WORKERS[os.getpid()] = SimpleNamespace(age=1)
-    reasons = set()
-    for step in range(200):
-        now_s = step / 4
-        if now_s % lifetime_s == 0:
-            workers.report_loaded(meter)
-        reasons.add(workers.why_unable())
-
-    assert (reasons == {""}) == is_able
+        await wait_until(lambda: not replicas.records[0].suspect)
 
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])

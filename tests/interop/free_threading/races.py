@@ -6,13 +6,12 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
-from types import SimpleNamespace
 from typing import Any
 
 import waypost
 from waypost._client.blocking import live_service_of
 from waypost._protocol.tally import Tally
-from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
+from waypost._serving.load_meter import LoadMeter, MeasuredRequest
 
 THREADS = 4
 
@@ -82,8 +81,7 @@ def http() -> None:
 
 def requests() -> None:
     meter, tally, times = LoadMeter(), Tally(), 60_000
-    traffic: Any = SimpleNamespace(tally=tally, unanswered=set())
-    meter.traffic, reported = traffic, list[int]()
+    meter.tally, reported = tally, list[int]()
 
     def serve(n: int) -> None:
         request = MeasuredRequest(meter, "call")

@@ -25,9 +25,9 @@ serve: --config --name --host --port --http-port --insecure --cluster --join
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
     --tokens-from --xds-port --check-allow --public-name --verbose --namespace
 register: --port --host --id --weight --tag --meta --version --ttl
-    --check --check-interval --lane
+    --check --check-interval --lane --ready-port
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
-    --stop-signal --check --check-interval --mcp --a2a --load-from --lane
+    --stop-signal --check --check-interval --mcp --a2a --load-from --lane --ready-port --no-patch
 resolve: --one --health --lane
     --version
 list services: --site

@@ -235,7 +235,7 @@ def test_program_is_registered_once_it_accepts_connections(
     ):
         change = next(watch)
         seen = [line[0] for line in program.output_lines()]
-        provider.wait_for_stderr("Registered prog/p1")
+        provider.wait_for_stderr("Waypost registered prog/p1")
         provider.stop()
 
     assert change.kind == "up"
@@ -247,7 +247,7 @@ def test_program_is_drained_before_it_gets_the_signal(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with cli.start(*program.arguments("gentle"), server=server) as provider:
-        provider.wait_for_stderr("Registered gentle/p1")
+        provider.wait_for_stderr("Waypost registered gentle/p1")
         consumer = registry.service("gentle")
         consumer.ready()
         with registry.register("gentle", port=9, id="p2"):
@@ -265,7 +265,7 @@ def test_exited_program_is_deregistered_with_its_exit_code(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with cli.start(*program.arguments("brief"), server=server) as provider:
-        provider.wait_for_stderr("Registered brief/p1")
+        provider.wait_for_stderr("Waypost registered brief/p1")
         os.kill(program.pid, signal.SIGUSR1)
         result = provider.wait()
 
@@ -277,7 +277,7 @@ def test_killed_program_is_deregistered(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with cli.start(*program.arguments("killed"), server=server) as provider:
-        provider.wait_for_stderr("Registered killed/p1")
+        provider.wait_for_stderr("Waypost registered killed/p1")
         os.kill(program.pid, signal.SIGKILL)
         result = provider.wait()
 
@@ -296,13 +296,13 @@ def test_program_that_never_listens_is_never_registered(
 
         assert next(watch).record.instance.id == "later"
     assert result.code == 3
-    assert "Registered" not in result.err
+    assert "Waypost registered" not in result.err
     assert "Exception" not in result.err  # The supervisor exits with the program.
 
 
 def test_second_signal_kills_a_stubborn_program(cli: Cli, server: str, program: Program) -> None:
     with cli.start(*program.arguments("stub", "stubborn"), server=server) as provider:
-        provider.wait_for_stderr("Registered stub/p1")
+        provider.wait_for_stderr("Waypost registered stub/p1")
         provider.send_signal(signal.SIGTERM)
         poll_until(lambda: len(program.output_lines()) == 2, "the program has received the signal")
         provider.send_signal(signal.SIGTERM)
@@ -318,7 +318,7 @@ def test_child_processes_exit_with_the_program(cli: Cli, server: str, program: P
     shell = " ".join(command[start:]) + " & wait"
     nested = [*command[:start], "sh", "-c", shell]
     with cli.start(*nested, server=server) as provider:
-        provider.wait_for_stderr("Registered nested/p1")
+        provider.wait_for_stderr("Waypost registered nested/p1")
         provider.stop()
 
     poll_until(lambda: not is_alive(program.pid), "the shell's child has exited")
@@ -326,7 +326,7 @@ def test_child_processes_exit_with_the_program(cli: Cli, server: str, program: P
 
 def test_program_runs_in_its_own_process_group(cli: Cli, server: str, program: Program) -> None:
     with cli.start(*program.arguments("group"), server=server) as provider:
-        provider.wait_for_stderr("Registered group/p1")
+        provider.wait_for_stderr("Waypost registered group/p1")
         ((_, pid, group),) = program.output_lines()
 
         assert pid == group
@@ -337,10 +337,10 @@ def test_program_runs_in_its_own_process_group(cli: Cli, server: str, program: P
 def test_program_starts_before_the_registry_is_reachable(cli: Cli, program: Program) -> None:
     node = cli.serve()
     with cli.start(*program.arguments("early"), server=node.address) as provider:
-        provider.wait_for_stderr("Registration failed and will be retried")
+        provider.wait_for_stderr("will keep retrying")
         assert is_alive(program.pid)
         with node:
-            provider.wait_for_stderr("Registered early/p1")
+            provider.wait_for_stderr("Waypost registered early/p1")
 
             assert provider.stop().code == 7
 

@@ -14,8 +14,9 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.waiting import poll_until
-from waypost._cli.run.connections import Connection, count_busy
 from waypost._cli.run.load import open_requests
+from waypost._serving.connections import Connection, Connections
+from waypost._serving.sockets import Listening
 
 PROGRAM = """
 import os, pathlib, sys
@@ -69,10 +70,10 @@ def test_shutdown_waits_for_a_request(
 ) -> None:
     set_metrics(tmp_path, 500)
     with wrapped(cli, server, tmp_path, *options) as program:
-        program.wrapper.wait_for_stderr("Registered")
+        program.wrapper.wait_for_stderr("Waypost registered")
         with program.begin_request() as client:
             program.wrapper.send_signal(signal.SIGTERM)
-            program.wrapper.wait_for_stderr("active connection")
+            program.wrapper.wait_for_stderr("Waiting up to")
             client.sendall(b"done\n")
             assert client.recv(100) == b"done\n"
         assert "may be cut" not in program.wrapper.wait().err
@@ -83,18 +84,20 @@ def test_metrics_delay_registration_and_shutdown(cli: Cli, server: str, tmp_path
     with wrapped(cli, server, tmp_path, "--load-from", "/") as program:
         program.wrapper.wait_for_stderr("once it has loaded its model")
         set_metrics(tmp_path, 200, running=2)
-        program.wrapper.wait_for_stderr("Registered")
+        program.wrapper.wait_for_stderr("Waypost registered")
         program.wrapper.send_signal(signal.SIGTERM)
-        program.wrapper.wait_for_stderr("2 requests in flight")
+        program.wrapper.wait_for_stderr("Waiting up to")
         set_metrics(tmp_path, 500)
-        program.wrapper.wait_for_stderr("an unknown number of requests")
+        program.wrapper.expect(
+            lambda: program.wrapper.err.count("Waiting up to") > 1, "it still waits"
+        )
         set_metrics(tmp_path, 200)
         assert "may be cut" not in program.wrapper.wait().err
 
 
 def test_deadline_ends_the_wait_with_a_warning(cli: Cli, server: str, tmp_path: Path) -> None:
     with wrapped(cli, server, tmp_path, "--drain", "100ms") as program:
-        program.wrapper.wait_for_stderr("Registered")
+        program.wrapper.wait_for_stderr("Waypost registered")
         with program.begin_request():
             assert "responses may be cut" in program.wrapper.stop().err
 
@@ -102,7 +105,7 @@ def test_deadline_ends_the_wait_with_a_warning(cli: Cli, server: str, tmp_path: 
 @pytest.mark.parametrize("target", ["wrapper", "program"])
 def test_second_signal_ends_the_wait(cli: Cli, server: str, tmp_path: Path, target: str) -> None:
     with wrapped(cli, server, tmp_path) as program:
-        program.wrapper.wait_for_stderr("Registered")
+        program.wrapper.wait_for_stderr("Waypost registered")
         pids = {"wrapper": program.wrapper.pid, "program": (tmp_path / "pid").read_text()}
         with program.begin_request():
             program.wrapper.send_signal(signal.SIGTERM)
@@ -113,6 +116,10 @@ def test_second_signal_ends_the_wait(cli: Cli, server: str, tmp_path: Path, targ
     assert ("KillMode=mixed" in result.err) == (target == "program")
 
 
+def count_busy(host: str, port: int) -> int:
+    return len(Connections().requests(Listening(host, port), pauses=False) or ())
+
+
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_connection_is_busy_from_request_to_response(host: str) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -120,21 +127,20 @@ def test_connection_is_busy_from_request_to_response(host: str) -> None:
         listener = stack.enter_context(socket.create_server((host, free_port()), family=family))
         port = listener.getsockname()[1]
         client = stack.enter_context(socket.create_connection((host, port)))
-        poll_until(lambda: count_busy(host, port, 0) == 1, "the unaccepted connection is busy")
+        poll_until(lambda: count_busy(host, port) == 1, "the unaccepted connection is busy")
         accepted = stack.enter_context(listener.accept()[0])
-        assert count_busy(host, port, 0) == 0
+        assert count_busy(host, port) == 0
 
         client.sendall(b"request")
         accepted.recv(100)
-        assert count_busy(host, port, 0) == 1
+        assert count_busy(host, port) == 1
         accepted.sendall(b"response")
         client.recv(100)
-        poll_until(lambda: count_busy(host, port, 0) == 0, "the connection is idle")
-        assert count_busy(host, port, 3_600_000) == 1  # The response may only be pausing.
+        poll_until(lambda: count_busy(host, port) == 0, "the connection is idle")
 
         client.sendall(b"request")
         accepted.recv(100)
-        poll_until(lambda: count_busy(host, port, 0) == 1, "the connection is busy again")
+        poll_until(lambda: count_busy(host, port) == 1, "the connection is busy again")
 
 
 def test_connections_of_another_address_are_ignored() -> None:
@@ -144,19 +150,19 @@ def test_connections_of_another_address_are_ignored() -> None:
             socket.create_server(("127.0.0.3", port)),
             socket.create_connection(("127.0.0.2", port)),
         ):
-            poll_until(lambda: count_busy("127.0.0.2", port, 0) == 1, "the connection is busy")
-            assert count_busy("127.0.0.3", port, 0) == 0
+            poll_until(lambda: count_busy("127.0.0.2", port) == 1, "the connection is busy")
+            assert count_busy("127.0.0.3", port) == 0
 
 
 def test_request_in_the_tick_of_the_last_response_is_busy() -> None:
     tied = Connection(
-        "", False, 0, 9000, 9000, 9000, 3, data_segments_received=2, data_segments_sent=1
+        "", False, 1, 0, 0, 9000, 9000, 9000, 3, data_segments_received=2, data_segments_sent=1
     )
 
-    assert tied.is_busy(4)
-    assert tied._replace(segments_sent=1, data_segments_sent=0).is_busy(4)
-    assert not tied._replace(segments_sent=2).is_busy(4)
-    assert not tied._replace(acknowledged_ms=8960).is_busy(4)
+    assert tied.is_waiting
+    assert tied._replace(segments_sent=1, data_segments_sent=0).is_waiting
+    assert not tied._replace(segments_sent=2).is_waiting
+    assert not tied._replace(acknowledged_ms=8960).is_waiting
 
 
 def test_running_and_queued_requests_are_added_up() -> None:
@@ -172,3 +178,11 @@ def test_running_and_queued_requests_are_added_up() -> None:
 
     assert open_requests("\n".join(lines)) == 20
     assert open_requests("up 1") is None
+
+
+def test_idle_connection_ends_sooner_than_a_pause_of_a_stream() -> None:
+    idle = Connection("", False, 1, 0, 0, 2000, 2010, 2000, 2, 1, 1)
+
+    assert not idle.may_be_streaming
+    assert idle._replace(sent_ms=1000, received_ms=1010).may_be_streaming
+    assert idle._replace(received_ms=9000).may_be_streaming

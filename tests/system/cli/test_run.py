@@ -1,8 +1,8 @@
-"""Tests for how ``waypost run`` starts a program, and for who registers it."""
+"""Tests for how ``waypost run`` starts a program, and finds its port."""
 
-import os
 import shlex
 import signal
+import socket
 import sys
 import venv
 from pathlib import Path
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_port
-from tests.support.processes import Cli, Process
+from tests.support.processes import Cli
 from waypost._client.blocking import BlockingRegistry
 
 HOOKED = """
@@ -28,10 +28,11 @@ while True:
     listeners[0].accept()
 """
 MIXED = """
-import socket, sys
+import socket, sys, threading
 from aiohttp import web
 
 listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+threading.Thread(target=lambda: [*iter(listener.accept, None)], daemon=True).start()
 web.run_app(web.Application(), host="127.0.0.1", port=0)
 """
 
@@ -53,7 +54,7 @@ def test_own_sitecustomize_runs_and_nothing_heavy_is_imported(cli: Cli, tmp_path
 
 
 @pytest.mark.parametrize("has_launcher", [False, True])
-def test_hook_registers_instead_of_the_wrapper(
+def test_command_stays_the_parent_of_a_hooked_server(
     cli: Cli, server: str, registry: BlockingRegistry, has_launcher: bool
 ) -> None:
     name, command = f"hooked{has_launcher:d}", [sys.executable, "-c", HOOKED, str(free_port())]
@@ -70,66 +71,21 @@ def test_hook_registers_instead_of_the_wrapper(
 
         assert next(watch).record.health == "draining"
     assert (instance.tags, instance.version) == (("a",), "2")
-    assert "Registered" not in result.err
-    assert (int(result.out.split()[0]) != process.pid) == has_launcher
+    assert int(result.out.split()[0]) != process.pid
 
 
-@pytest.mark.parametrize(("flag", "warning"), [("-u", "cannot load Waypost"), ("-I", "With -I")])
 def test_python_without_waypost_warns_once_and_is_registered(
-    cli: Cli, server: str, tmp_path: Path, flag: str, warning: str
+    cli: Cli, server: str, tmp_path: Path
 ) -> None:
     venv.create(tmp_path / "empty", symlinks=True)
     (packages,) = tmp_path.glob("empty/lib/*/site-packages")  # PYTHONPATH may include Waypost.
     (packages / "hide.pth").write_text("import sys; sys.modules['waypost'] = None")
     port = free_port()
-    command = str(tmp_path / "empty/bin/python"), flag, "-c", UNHOOKED, str(port)
+    command = str(tmp_path / "empty/bin/python"), "-c", UNHOOKED, str(port)
     with cli.start("run", "bare", "--linger", "0", "--", *command, server=server) as process:
-        process.wait_for_stderr(f"at 127.0.0.2:{port} ")
+        process.wait_for_stderr(f"at 127.0.0.2:{port}.")
 
-        assert process.stop().err.count(warning) == 1
-
-
-def test_program_that_no_hook_registers_gets_a_warning(cli: Cli, server: str) -> None:
-    def start(*command: str) -> Process:
-        port = str(free_port())
-        return cli.start("run", "missed", "--port", port, "--", *command, port, server=server)
-
-    false_match = f"if False: import uvicorn; uvicorn.run()\n{UNHOOKED}"
-    with (  # The programs run together, because each warning takes 10 s.
-        start(sys.executable, "-c", false_match) as replaced,
-        start(sys.executable, "-c", MIXED) as other_port,
-    ):
-        for process in replaced, other_port:
-            process.wait_for_stderr("no hook has found its server")
-
-
-@pytest.mark.parametrize("program", [HOOKED, UNHOOKED], ids=["hook", "wrapper"])
-def test_helper_server_does_not_take_the_name(
-    cli: Cli, server: str, registry: BlockingRegistry, program: str
-) -> None:
-    port, helper = free_port(), [sys.executable, "-c", HOOKED, str(free_port())]
-    setup = (
-        "import os, signal, subprocess\n"
-        "signal.signal(signal.SIGUSR1, lambda *_: subprocess.Popen(eval(os.environ['HELPER'])))\n"
-    )
-    name, command = f"helped{port}", (sys.executable, "-c", setup + program, str(port))
-    env = {"HELPER": repr(helper)}
-    with cli.start("run", name, "--", *command, server=server, env=env) as process:
-        process.wait_for_stderr(f"egistered {name}/")
-        process.send_signal(signal.SIGUSR1)
-        process.wait_for_stderr(f"registered for port {port} of another process")
-        try:
-            if program == UNHOOKED:
-                process.wait_for_stderr(f"also listens on {helper[-1]}.")
-
-            assert [
-                each.instance.port for each in registry.resolve(name, health="any").records
-            ] == [port]
-        finally:
-            os.kill(
-                [int(each) for each in process.out.splitlines() if each.isdigit()][-1],
-                signal.SIGKILL,
-            )
+        assert process.stop().err.count("cannot load Waypost") == 1
 
 
 def test_wrapper_passes_on_descriptors_and_listen_pid(cli: Cli, server: str) -> None:
@@ -146,9 +102,147 @@ def test_ambiguous_port_is_not_guessed(cli: Cli, server: str) -> None:
     with cli.start("run", "two", "--", *command, server=server) as process:
         process.wait_for_stderr(f"{', '.join(ports)}. Choose one with --port.")
 
-        assert "Registered" not in process.stop().err
+        assert "Waypost registered" not in process.stop().err
 
 
 @pytest.mark.parametrize("line", ["run", "run web --", "run web uvicorn app:app"])
 def test_program_must_follow_two_dashes(cli: Cli, line: str) -> None:
     assert "Put the program after --" in cli.run(*line.split()).err
+
+
+@pytest.mark.parametrize("has_option", [True, False])
+def test_option_wins_over_the_hook_and_that_over_an_open_port(
+    cli: Cli, server: str, registry: BlockingRegistry, has_option: bool
+) -> None:
+    port = str(free_port())
+    name, options = f"mixed{port}", ("--port", port) if has_option else ()
+    with cli.start(
+        "run", name, *options, "--", sys.executable, "-c", MIXED, port, server=server
+    ) as process:
+        process.wait_for_stderr("Waypost registered" if has_option else "It found aiohttp")
+
+        (instance,) = registry.resolve(name).instances
+        assert (instance.port == int(port)) == has_option
+
+
+def test_port_that_an_import_opens_is_not_registered(cli: Cli, server: str, tmp_path: Path) -> None:
+    (tmp_path / "slow.py").write_text(
+        "import prometheus_client, time\nfrom starlette.applications import Starlette\n"
+        "prometheus_client.start_http_server(0, '127.0.0.1'); time.sleep(3); app = Starlette()"
+    )
+    port = str(free_port())
+    command = (
+        sys.executable,
+        "-m",
+        "uvicorn",
+        "slow:app",
+        "--port",
+        port,
+        "--app-dir",
+        str(tmp_path),
+    )
+    with cli.start("run", "metered", "--", *command, server=server) as process:
+        process.wait_for_stderr(f":{port}. It found uvicorn")
+
+        assert process.err.count("Waypost registered") == 1
+
+
+LATER = """
+import http.server, signal, socket, sys, threading
+
+def close(*_):
+    server.shutdown()
+    server.server_close()
+
+server, more = http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler), []
+signal.signal(signal.SIGUSR1, lambda *_: more.append(socket.create_server(("127.0.0.1", 0))))
+signal.signal(signal.SIGUSR2, close)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+threading.Event().wait()
+"""
+
+
+def test_describe_says_that_a_guessed_port_is_one_of_several(cli: Cli, server: str) -> None:
+    with cli.start("run", "later", "--", sys.executable, "-c", LATER, server=server) as process:
+        process.wait_for_stderr("Waypost registered")
+        assert not cli.run("describe", "later", server=server).json["guessed_ports"]
+        process.send_signal(signal.SIGUSR1)
+
+        process.expect(
+            lambda: "was guessed" in cli.show("describe", "later", server=server).out, "it is shown"
+        )
+
+
+def test_program_that_closes_its_port_is_critical(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    with cli.start("run", "closed", "--", sys.executable, "-c", LATER, server=server) as process:
+        process.wait_for_stderr("Waypost registered")
+        process.send_signal(signal.SIGUSR2)
+
+        process.expect(
+            lambda: registry.resolve("closed", health="critical").records, "it is critical"
+        )
+
+
+PATCHED = """
+import urllib.request, uvicorn
+print(*(hasattr(each, "__wrapped__") for each in (urllib.request.proxy_bypass, uvicorn.run)))
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "launcher", "patched"),
+    [
+        ("", "env PYTHONPATH=. {}", "True True"),
+        ("", "{} -I", "True True"),
+        ("--no-patch urllib", "{}", "False True"),
+        ("--no-patch uvicorn", "{}", "True False"),
+        ("--no-patch all", "{}", "False False"),
+    ],
+)
+def test_only_the_option_switches_patches_off(
+    cli: Cli, options: str, launcher: str, patched: str
+) -> None:
+    command = launcher.format(sys.executable).split()
+
+    assert (
+        cli.spawn("run", "web", *options.split(), "--", *command, "-c", PATCHED).out.strip()
+        == patched
+    )
+
+
+def test_readiness_port_is_not_inherited(cli: Cli) -> None:
+    result = cli.spawn("run", "web", "--", "env", env={"WAYPOST_READY_PORT": str(free_port())})
+
+    assert "WAYPOST_SERVICE" in result.out
+    assert "WAYPOST_READY_PORT" not in result.out
+
+
+def test_used_readiness_port_prevents_the_start(cli: Cli) -> None:
+    with socket.create_server(("127.0.0.1", port := free_port())):
+        result = cli.spawn("run", "web", "--ready-port", str(port), "--", "echo", "started")
+
+    assert (result.code, result.out) == (64, "")
+    assert "already in use" in result.err
+
+
+def test_main_process_notifies_systemd_even_without_a_registry(cli: Cli) -> None:
+    command, env = (sys.executable, "-c", LATER), {"NOTIFY_SOCKET": f"@notify-{free_port()}"}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(env["NOTIFY_SOCKET"].replace("@", "\0"))
+        systemd.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        with cli.start("run", "web", "--", *command, server="127.0.0.1:1", env=env) as process:
+            message, ((_, _, sender),), *_ = systemd.recvmsg(100, 100)
+
+    assert (message, int.from_bytes(sender[:4], sys.byteorder)) == (b"READY=1", process.pid)
+
+
+def test_program_starts_before_the_client_is_imported(cli: Cli) -> None:
+    code = (
+        "import os, sys; from waypost._cli.main import main\n"
+        "os.fork = lambda: sys.exit(' '.join(sys.modules)); main()"
+    )
+    result = cli.spawn("run", "--", sys.executable, "-c", code, "run", "web", "--", "true")
+
+    assert {"click", "asyncio", "ssl"} & set(result.err.split()) == {"click"}

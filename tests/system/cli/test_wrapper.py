@@ -140,7 +140,7 @@ def state_of(pid: int) -> str:
 
 
 def wait_for_program(provider: Process, program: Program, name: str, processes: int = 1) -> None:
-    provider.wait_for_stderr(f"Registered {name}/p1")
+    provider.wait_for_stderr(f"Waypost registered {name}/p1")
     poll_until(lambda: len(program.pids()) == processes, "all processes of the program run")
 
 
@@ -236,7 +236,7 @@ def test_ctrl_c_is_delivered_once_after_the_drain(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with start_on_terminal(cli, *program.arguments("keys", "workers"), server=server) as terminal:
-        terminal.wait_for_stderr("Registered keys/p1")
+        terminal.wait_for_stderr("Waypost registered keys/p1")
         poll_until(lambda: len(program.pids()) == 3, "the workers run")
         terminal.type("\x03")
         result = terminal.wait()
@@ -367,7 +367,7 @@ def test_slow_program_is_registered_once_it_listens(
     cli: Cli, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with cli.start(*program.arguments("late", "late"), server=server) as provider:
-        provider.wait_for_stderr("will be registered once the port is open")
+        provider.wait_for_stderr("because nothing accepts connections")
         assert ids(registry, "late") == []
         Path(f"{program.report}.listen").touch()
         wait_for_program(provider, program, "late")

@@ -85,24 +85,6 @@ def test_hook_registers_in_its_lane_and_marks_each_request(server: str, staging:
             check_pipelining_and_websocket(shared)
 
 
-@pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "aiohttp", "sanic"])
-def test_hook_responds_only_to_reads_of_the_readiness_path(server: str, staging: Staging) -> None:
-    port = free_port()
-    with (
-        start(staging, server, port, "staging") as process,
-        httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=TIMEOUT_S) as client,
-    ):
-        process.wait_for_stderr("Waypost registered")
-        answered = [
-            (method, path)
-            for method in ("GET", "HEAD", "POST", "DELETE", "OPTIONS")
-            for path in ("/.waypost-ready", "/pages/.waypost-ready", "/.waypost-ready/")
-            if client.request(method, path).status_code != 404
-        ]
-
-    assert answered == [("GET", "/.waypost-ready"), ("HEAD", "/.waypost-ready")]
-
-
 def check_pipelining_and_websocket(port: int) -> None:
     """Uvicorn 0.58 may start a pipelined request in the context of the previous one."""
     with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
@@ -118,9 +100,10 @@ def check_pipelining_and_websocket(port: int) -> None:
 def test_refused_hook_logs_an_error_and_is_not_ready(staging: Staging) -> None:
     port = free_port()
     variables = {"WAYPOST_LANE": "fix-42", "WAYPOST_NAMESPACE": "production"}
-    with start(staging, "aiohttp", port, "admin", **variables) as server:
+    variables["WAYPOST_READY_PORT"] = str(port)
+    with start(staging, "aiohttp", free_port(), "admin", **variables) as server:
         server.wait_for_stderr("could not be registered. The service 'production/orders' does not")
-        url = f"http://127.0.0.1:{port}/.waypost-ready"
+        url = f"http://127.0.0.1:{port}/"
         assert httpx.get(url).status_code == 503
         with waypost.connect(staging.token("admin"), cache_dir=None) as registry:
             assert not ports_of(registry, "production/orders")
@@ -138,4 +121,4 @@ def test_register_command_passes_the_lane_to_its_program(staging: Staging) -> No
         *arguments, "--", *program, server=staging.token("ann"), own_group=True
     ) as command:
         assert command.read_line() == "pr-7"
-        command.wait_for_stderr("Registered staging/ratings~pr-7/")
+        command.wait_for_stderr("Waypost registered staging/ratings~pr-7/")

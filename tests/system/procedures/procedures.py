@@ -527,7 +527,7 @@ def restore_route_of_providers(m: GuideMachines) -> None:
             options = ("--id", name, "--host", m.hosts["d"], "--port", str(port), "--ttl", "3")
             # A silent instance whose port refuses connections would be evicted as dead.
             program = ("--", sys.executable, "-m", "http.server", str(port))
-            command = ("run", "orders", *options, "--stop-signal", "TERM", *program)
+            command = ("run", "orders", *options, *program)
             stack.enter_context(m.launch("d", *command, server=m.service))
         poll_until(lambda: len(suspects()) == len(providers), "the providers are registered")
         m.network.unplug("d")

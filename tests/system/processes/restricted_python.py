@@ -46,9 +46,7 @@ def imitate_windows() -> None:
     # These modules choose by sys.platform. Only a real Windows Python can run their other branch.
     import waypost._consensus.storage.files
     import waypost._file_locks  # noqa: F401
-    from waypost.integrations._inbound import own_sockets
 
-    vars(own_sockets)["socket"] = sys.modules["_socket"]
     # httpcore imports Trio if it is installed, and Trio would choose its Unix implementation.
     sys.modules.update(dict.fromkeys([*UNIX_MODULES, "trio"]))
     socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)

@@ -17,7 +17,7 @@ HEAVY = (
     "waypost._protocol.mcp_a2a.descriptions",
     "waypost._protocol.mcp_a2a.mcp_messages",
     "waypost._server",
-    "waypost.integrations._inbound",
+    "waypost._serving.observer",
 )
 FOR_WRITERS = (
     "waypost._client.blocking",

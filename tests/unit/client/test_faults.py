@@ -15,8 +15,7 @@ from waypost._balance import ServicePool
 from waypost._client import channel, host_names, service
 from waypost._client.application import log, never_raises
 from waypost._client.core import ClientCore
-from waypost._client.os_threads import Flag
-from waypost._client.tasks import start_task, supervise_blocking
+from waypost._client.tasks import start_task
 
 GEVENT = """
 from gevent import monkey; monkey.patch_all()
@@ -176,12 +175,6 @@ async def test_canceled_task_does_not_restart(one_fault: None) -> None:
     task = start_task("test", work)
     await asyncio.wait([task], timeout=10)
     assert task.cancelled()
-
-
-def test_blocking_work_restarts(monkeypatch: pytest.MonkeyPatch, one_fault: None) -> None:
-    monkeypatch.setattr("waypost._client.tasks.RESTART_S", 0)
-    steps = iter([fail, lambda: "done"])
-    assert supervise_blocking("test", lambda: next(steps)(), Flag()) == "done"  # noqa: PLW0108
 
 
 @pytest.mark.virtual_time

@@ -1,9 +1,7 @@
 """Tests for default ids and hosts, across restarts, overlapping processes and new networks."""
 
 import asyncio
-import os
 import socket
-import sys
 from collections.abc import AsyncIterator
 
 import pytest
@@ -21,7 +19,6 @@ from waypost._client.thread import client_loop_of
 from waypost._protocol.generated_ids import lasting_name, primary_id, secondary_id
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts
-from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.model import Instance, Record, validate_instance_id
 
 ORDERS = Instance("orders", "", "127.0.0.1", 80)
@@ -197,18 +194,3 @@ async def test_only_a_lost_default_host_is_replaced(
     await wait_until(lambda: channel.connection not in (None, connection))
     await old.register("later", port=80)
     assert [each.instance for each in records(node)] == [replace(before, host=expected)]
-
-
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_forked_processes_share_the_id_of_a_meter() -> None:
-    if sys.platform == "win32":
-        pytest.skip("Windows has no fork.")
-    meter = LoadMeter()
-    meter.share_instance_id()
-    if not (child := os.fork()):
-        try:
-            meter.instance_id = "orders-1"
-        finally:
-            os._exit(0)
-    os.waitpid(child, 0)
-    assert meter.instance_id == "orders-1"

@@ -10,15 +10,15 @@ import pytest
 
 import waypost
 from tests.support.grpc_replicas import grpc_replicas
+from tests.support.hooks import hooked_server
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.processes import Process
 from tests.support.secured import administer, connection_string_for
 from tests.support.waiting import wait_until
 from tests.support.webhooks import SECRET, receiving
-from tests.unit.integrations.test_readiness import is_ready, server
 from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._serving import target_check
 from waypost.errors import Invalid
-from waypost.integrations._inbound import target_check
 
 TOKEN = token_of(bytes(range(32)))
 
@@ -138,9 +138,9 @@ async def test_hook_is_ready_without_registering(
 ) -> None:
     monkeypatch.setenv("WAYPOST_REGISTER", "off")
 
-    async with server(connection_string_for(node)):
+    async with hooked_server(connection_string_for(node)) as server:
         await wait_until(lambda: "orders is not registered, because" in caplog.text)
-        await wait_until(is_ready)
+        await wait_until(server.is_ready)
         assert not node.node.catalog.service_names()
 
 
@@ -150,7 +150,7 @@ async def test_unregistered_hook_in_a_lane_accepts_the_calls_to_an_override(
     monkeypatch.setattr(target_check, "_hooks", set())
     monkeypatch.setenv("WAYPOST_REGISTER", "0")
 
-    async with server(connection_string_for(node), lane="fix-42"):
+    async with hooked_server(connection_string_for(node), lane="fix-42"):
         assert not target_check.rejected_target("orders~fix-42", "staging/orders@localhost:9", 9)
         assert target_check.rejected_target("orders~fix-42", "staging/ratings@localhost:9", 9)
 
@@ -158,8 +158,8 @@ async def test_unregistered_hook_in_a_lane_accepts_the_calls_to_an_override(
 def test_run_command_only_runs_its_program(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WAYPOST_REGISTER", "0")
     command = [sys.executable, "-m", "waypost", "run", "web", "--server", "127.0.0.1:1"]
-    program = [sys.executable, "-c", "import time; time.sleep(600)"]
+    program = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "0"]
 
-    with Process([*command, "--port", "1", "--", *program]) as process:
+    with Process([*command, "--", *program]) as process:
         process.wait_for_stderr("web is not registered, because $WAYPOST_REGISTER is off.")
-        assert "will be retried" not in process.stop().err
+        assert "retrying" not in process.stop().err

@@ -18,14 +18,15 @@ from opentelemetry import baggage, context
 
 import waypost
 from tests.support.callers import CALLERS, caller
+from tests.support.hooks import hook_with
 from tests.support.lanes import allow_lanes
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
 from tests.unit.integrations.test_splits import ADAPTERS, IDS, orders
 from waypost._client.lanes import LaneScope, mark_of
 from waypost._protocol.baggage import lane_in, with_lane
-from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._serving.load_meter import LoadMeter
+from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
 from waypost.integrations._outbound import route
 from waypost.testing._registry import TemporaryRegistry
 
@@ -106,10 +107,10 @@ async def test_unmarked_request_ignores_inherited_baggage() -> None:
         yield b""
 
     with traced("previous"):
-        app = MeasuredAsgi(asgi, "orders", LoadMeter(), lambda: None)
+        app = MeasuredAsgi(asgi, hook_with(LoadMeter()))
         for kind in ("http", "websocket"):
             await app({"type": kind, "path": "/"}, None, None)
-        list(MeasuredWsgi(wsgi, "orders", LoadMeter())({}, print))
+        list(MeasuredWsgi(wsgi, hook_with(LoadMeter()))({}, print))
 
     assert seen == ["", "", ""]
 

@@ -18,9 +18,9 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import call_grpc
 from tests.support.ports import free_port
 from tests.support.replicas import replicas
-from waypost.integrations._inbound import target_check
-from waypost.integrations._inbound.own_address import Listening
-from waypost.integrations._inbound.target_check import HookedService, rejected_target
+from waypost._serving import target_check
+from waypost._serving.sockets import Listening
+from waypost._serving.target_check import HookedService, rejected_target
 
 CONNECTION_ERRORS = ("ConnectError", "ConnectionError", "MaxRetryError", "ClientConnectorError")
 NO_REGISTRY = "static:unused=127.0.0.1:1"

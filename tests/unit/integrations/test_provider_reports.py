@@ -12,13 +12,14 @@ import pytest
 from grpc import StatusCode
 
 import waypost
+from tests.support.hooks import hook_with
 from tests.support.provider_reports import ProviderReports, provider_reports
 from tests.support.waiting import poll_until, wait_until
 from waypost._protocol.tally import Tally
 from waypost._protocol.traffic import Counts, InstanceCounts, bucket_of
-from waypost.integrations._inbound import load_meter
-from waypost.integrations._inbound.load_meter import BATCH_SIZE, LoadMeter
-from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._serving import load_meter
+from waypost._serving.load_meter import BATCH_SIZE, LoadMeter
+from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
 from waypost.integrations.grpc._call_meter import CallMeter
 
 SECOND_NS = 10**9
@@ -32,13 +33,12 @@ class Provider:
 
     def __init__(self) -> None:
         self.meter, self.now_ns, self.disconnected = LoadMeter(), 0, False
-        self.traffic: Any = SimpleNamespace(tally=Tally(), unanswered=set())
-        self.meter.traffic = self.traffic
+        self.tally = self.meter.tally = Tally()
 
     def rows(self) -> list[InstanceCounts]:
-        assert not self.traffic.unanswered
+        assert not self.meter.running
         self.meter.count_successes()
-        reports = self.traffic.tally.take_reports("provider", "", 1)
+        reports = self.tally.take_reports("provider", "", 1)
         return [row for report in reports for row in report.services[""]]
 
     async def send(self, _: Any) -> None:
@@ -61,7 +61,7 @@ class Provider:
                     await (receive() if step == "leaves" else send(step))
 
         with suppress(ValueError, asyncio.CancelledError):
-            await MeasuredAsgi(app, "orders", self.meter, lambda: None)(scope, receive, self.send)
+            await MeasuredAsgi(app, hook_with(self.meter))(scope, receive, self.send)
 
     def run_wsgi(self, steps: list[Any], **environ: Any) -> None:
         def app(_: Any, start_response: Any) -> Iterator[bytes]:
@@ -76,7 +76,7 @@ class Provider:
                     yield step
 
         environ["waitress.client_disconnected"] = lambda: self.disconnected
-        body: Any = MeasuredWsgi(app, "orders", self.meter)(environ, lambda *_: None)
+        body: Any = MeasuredWsgi(app, hook_with(self.meter))(environ, lambda *_: None)
         with suppress(ValueError, SystemExit):
             any(chunk == "leaves" for chunk in body)
         body.close()
@@ -129,7 +129,7 @@ async def test_asgi_request_is_counted_once(
     await provider.run_asgi(steps, type=kind)
 
     assert [row.counts for row in provider.rows()] == [one_request(status)]
-    assert not provider.meter.has_requests
+    assert not provider.meter.running
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_wsgi_request_is_counted_once(provider: Provider, steps: list[Any], stat
     provider.run_wsgi(steps)
 
     assert [row.counts for row in provider.rows()] == [one_request(status)]
-    assert not provider.meter.has_requests
+    assert not provider.meter.running
 
 
 @pytest.mark.parametrize(("error", "errors"), [(ConnectionError, 0), (ValueError, 1)])
@@ -155,11 +155,11 @@ def test_wsgi_websocket_has_no_latency(
     provider: Provider, error: type[Exception], errors: int
 ) -> None:
     def app(*_: Any) -> None:
-        assert not provider.traffic.unanswered
+        assert not provider.meter.running
         raise error
 
     with pytest.raises(error):
-        MeasuredWsgi(app, "orders", provider.meter)({"HTTP_UPGRADE": "websocket"}, print)
+        MeasuredWsgi(app, hook_with(provider.meter))({"HTTP_UPGRADE": "websocket"}, print)
 
     (row,) = provider.rows()
     assert (row.counts.requests, row.counts.errors, row.counts.latency) == (1, errors, {})
@@ -173,7 +173,7 @@ def test_wsgi_latency_ends_with_the_first_write(provider: Provider) -> None:
             write(b"a")
         return []
 
-    MeasuredWsgi(app, "orders", provider.meter)({}, lambda *_: len)
+    MeasuredWsgi(app, hook_with(provider.meter))({}, lambda *_: len)
 
     assert [row.counts for row in provider.rows()] == [one_request("")]
 
@@ -210,7 +210,7 @@ async def test_latencies_do_not_pile_up_between_reports(provider: Provider) -> N
 
 def test_grpc_method_on_a_thread_fails_after_its_deadline(provider: Provider) -> None:
     meter = CallMeter(adds_orca=False)
-    meter.traffic = provider.traffic
+    meter.tally = provider.tally
     handler = meter.measured("/t.T/Get", grpc.unary_unary_rpc_method_handler(lambda *_: b""))
 
     handler.unary_unary(b"", SimpleNamespace(invocation_metadata=tuple, time_remaining=lambda: 0))
@@ -310,7 +310,7 @@ async def test_grpc_server_reports_its_calls(
 
         if style != "threads":  # Such a method notices only its deadline.
             with monkeypatch.context() as patch:
-                patch.setattr("waypost._client.traffic.OVERDUE_S", 0)
+                patch.setattr("waypost._serving.load_meter.OVERDUE_S", 0)
                 call = get(b"hang")
                 await wait_until(lambda: reports.total().overdue, "the call is overdue")
             call.cancel()

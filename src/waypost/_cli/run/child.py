@@ -16,10 +16,8 @@ import socket
 from collections.abc import Awaitable, Callable, Container
 from typing import Final, Protocol
 
-from waypost._cli.port_holder import count_waiting, takes_datagrams
-from waypost._cli.run.supervisor import START, adopt_orphans, kill_children
+from waypost._cli.run.supervisor import adopt_orphans, kill_children
 from waypost._cli.terminal import warn
-from waypost._client.host_names import server_names, try_each
 
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
@@ -27,16 +25,6 @@ DESCENDANTS_S: Final = 30.0
 """How long to wait for the program's child processes after the program itself has exited.
 
 The value matches the default termination grace period of Kubernetes.
-"""
-_PROBE_EVERY_S: Final = 0.05
-"""How often to check whether the program's port is open.
-
-The instance is registered only after a check succeeds, so the interval is short.
-"""
-_PROBE_TIMEOUT_S: Final = 0.5
-"""The timeout for one attempt to connect to the program's port.
-
-The port is normally on this machine, so a short timeout is enough.
 """
 
 
@@ -122,6 +110,7 @@ class _SupervisedProgram:
         for number in signal.valid_signals() - own_signals:
             if number not in but:
                 loop.add_signal_handler(number, self._pass_on, number)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
     def end(self, number: int) -> None:
         self._stop_signals = number
@@ -163,10 +152,10 @@ class _SupervisedProgram:
         return status
 
 
-async def start_program(
+async def follow_program(
     supervisor: socket.socket, goes_on: Callable[[], Awaitable[bool]]
 ) -> Program:
-    """Start the program through its supervisor.
+    """Return the program that a supervisor is starting.
 
     Args:
         supervisor: The socket returned by ``fork_supervisor``.
@@ -183,7 +172,6 @@ async def start_program(
     adopt_orphans()
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
     reader, writer = await asyncio.open_connection(sock=supervisor)
-    writer.write(bytes([START]))
     event, *numbers = (await reader.readline()).split()
     if event == b"failed":
         _ignore_supervisor()
@@ -216,54 +204,3 @@ def _reap() -> None:
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
-
-
-async def serves(host: str, port: int, within_s: float | None) -> bool:
-    """Wait until a program accepts connections on the address. Return False on timeout.
-
-    A completed TCP handshake does not prove that the program is ready, because servers such as
-    gunicorn listen before they have loaded the application. This function therefore also waits
-    until the accept queue is empty. If ``within_s`` is None, there is no timeout.
-    """
-    try:
-        async with asyncio.timeout(within_s):
-            while not await _accepts(host, port):  # noqa: ASYNC110  (there is no event to wait for)
-                await asyncio.sleep(_PROBE_EVERY_S)
-    except TimeoutError:
-        return False
-    return True
-
-
-async def is_here(host: str) -> bool:
-    """Return True if ``host`` is an address of this machine."""
-    loop = asyncio.get_running_loop()
-    try:
-        transport, _ = await loop.create_datagram_endpoint(
-            asyncio.DatagramProtocol, local_addr=(host, 0)
-        )
-    except OSError:
-        return False
-    transport.close()
-    return True
-
-
-async def _accepts(host: str, port: int) -> bool:
-    try:
-        addresses = await server_names().resolve(host)
-        writer = await try_each(addresses, lambda ip: _connect(ip, port))
-    except (OSError, TimeoutError):
-        return takes_datagrams(port)
-    try:
-        while count_waiting(port):  # noqa: ASYNC110  (there is no event to wait for)
-            await asyncio.sleep(_PROBE_EVERY_S)
-    finally:
-        writer.close()
-    with contextlib.suppress(OSError):
-        await writer.wait_closed()
-    return True
-
-
-async def _connect(ip: str, port: int) -> asyncio.StreamWriter:
-    # Each address needs its own timeout, because Windows takes up to 2 s to report a refusal.
-    async with asyncio.timeout(_PROBE_TIMEOUT_S):
-        return (await asyncio.open_connection(ip, port))[1]

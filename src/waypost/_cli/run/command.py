@@ -1,48 +1,46 @@
 """The ``waypost run`` command, which gives a program the hooks and adapters.
 
-Every Python process of the program is instrumented through ``sitecustomize``. The command replaces
-itself with the program if there is nothing to register, or if ``detect`` finds a server that has a
-hook. Otherwise, it stays as the wrapper.
+Every Python process of the program is instrumented through ``sitecustomize``. Without a service
+name, the command replaces itself with the program. With one, it stays as the program's parent.
+
+The time before the program starts prolongs every restart, so the client is imported afterward.
 """
 
 import os
 import signal
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
 import msgspec
 
-from waypost._cli import client_calls
 from waypost._cli.options import Word, duration, is_given
-from waypost._cli.run import child
-from waypost._cli.run.detect import parse_python
-from waypost._cli.run.provider import DRAIN_S, Provider
-from waypost._cli.run.register import instance_details, instance_options
-from waypost._cli.run.supervisor import die_of
-from waypost._cli.terminal import warn
-from waypost._client.options import connect_options
+from waypost._cli.run.register import instance_options, settings_of
+from waypost._cli.run.supervisor import die_of, fork_supervisor
 from waypost._client.variables import (
     LANE_VARIABLE,
     NAMESPACE_VARIABLE,
     NO_NAMESPACE,
+    NO_PATCH_VARIABLE,
+    READY_PORT_VARIABLE,
     VERSION_VARIABLE,
-    ZONE_VARIABLE,
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._protocol.connection_string import may_have_token
-from waypost.integrations._hook_messages import RECEIVER_VARIABLE
-from waypost.integrations._instrument.program import (
-    ARGUMENTS_VARIABLE,
-    MAIN_VARIABLE,
-    python_path,
-)
-from waypost.integrations._options import service_of
+from waypost._serving import channel
+from waypost._serving.settings import DRAIN_S, STREAM_S, Settings, service_of
+from waypost._serving.sockets import open_ready_port
+from waypost.integrations import _servers
+from waypost.integrations._instrument import clients
+from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
+from waypost.integrations._patches import library_of
 
+_LIBRARIES: Final = sorted(set(map(library_of, _servers.PATCHES | clients.PATCHES)))
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
-_VARIABLES: Final = {"lane": LANE_VARIABLE, "zone": ZONE_VARIABLE, "version": VERSION_VARIABLE}
+_VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""
 
 
@@ -92,15 +90,15 @@ class _RunCommand(click.Command):
     type=Word(STOP_SIGNALS, case_sensitive=False),
     metavar="SIGNAL",
     help="The signal that stops the program gracefully, if not TERM. Use QUIT for nginx and "
-    "php-fpm, or WINCH for Apache. Any value selects the wrapper instead of a hook.",
+    "php-fpm, or WINCH for Apache.",
 )
 @click.option(
     "--drain",
     type=duration,
     default=f"{DRAIN_S:g}s",
     show_default=True,
-    help="On shutdown, how long to wait for consumers to confirm the drain and for the "
-    "program's requests in flight to finish.",
+    help="How long a stop waits for the requests in flight. Without this option or --load-from, a "
+    f"response that is streaming gets {STREAM_S:g}s.",
 )
 @click.option(
     "--load-from",
@@ -122,25 +120,27 @@ class _RunCommand(click.Command):
     metavar="FILE",
     help="The agent card, if the instance is an A2A agent.",
 )
+@click.option(
+    "--no-patch",
+    type=Word([*_LIBRARIES, "all"]),
+    multiple=True,
+    metavar="LIBRARY",
+    help=f"Leave a Python library unchanged: {', '.join(_LIBRARIES)} or all. Can be repeated. "
+    f"[default: ${NO_PATCH_VARIABLE}]",
+)
 @instance_options
 def run(
     name: str | None,
     command: tuple[str, ...],
-    drain: float,
-    linger: float,
     stop_signal: str | None,
     load_from: str,
-    namespace: str | None,
-    server: str,
+    no_patch: tuple[str, ...],
     **options: Any,
 ) -> int | None:
     """Run the program CMD, and register it as an instance of the service NAME.
 
     The instance is registered once it accepts connections, and drained before the program stops. A
     Python program can also call hosts such as orders.waypost. Without NAME, it only calls.
-
-    A supported Python server gets its hook, with the hook's default for --drain. For any other
-    program, and with --load-from or --stop-signal, this command registers the instance itself.
 
     \b
     Exit codes: that of the program, or 126 or 127 if it cannot be run.
@@ -151,43 +151,67 @@ def run(
             "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
             "--stop-signal."
         )
-    details = instance_details(**options)
-    env = _environment(server, namespace, details)
-    if (python := parse_python(command)) and python.skips_sitecustomize:
-        warn(
-            "With -I, -E or -S, Python runs without hooks and cannot call services by name. Remove "
-            "the option, or call waypost.instrument() in the program."
-        )
+    env = _environment(options, no_patch)
     if name is None:
         return _replace(command, env)
-    provider = Provider(name, namespace, details, drain_s=drain, load_from=load_from)
-    provider.validate()
-    env["WAYPOST_SERVICE"] = name
-    if not (load_from or stop_signal):  # Only the wrapper implements these options.
-        values = details | {"drain": drain, "linger": linger}
-        chosen = {key: values[key] for key in values if is_given(key) and key not in _VARIABLES}
-        env[ARGUMENTS_VARIABLE] = msgspec.json.encode([name, chosen]).decode()
-        # Windows has no exec, so a second process stays in any case.
-        if sys.platform != "win32" and python and python.find_server():
-            connect_options(server)  # A hook would only log an invalid address.
-            return _replace(command, env | {MAIN_VARIABLE: f"{os.getpid()} {service_of(name)}"})
-    provider.wrap(command, {ADDRESS_VARIABLE: server} | env, stop_signal, linger)
-    client_calls.log_warnings()
-    code = client_calls.run(provider.run(server), f"register {name!r}", server)
-    if sys.platform != "win32" and provider.fatal_signal:
-        die_of(provider.fatal_signal)  # Shells and systemd treat an exit code differently.
-    return code
+    settings = settings_of(name, options)
+    if load_from:  # The streams of a model server end.
+        settings.options.setdefault("drain", DRAIN_S)
+    number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
+    return _supervise(command, env, settings, number, load_from)
 
 
-def _environment(server: str, namespace: str | None, details: Mapping[str, Any]) -> dict[str, str]:
+def _supervise(
+    command: tuple[str, ...],
+    env: dict[str, str],
+    settings: Settings,
+    stop_signal: int,
+    load_from: str,
+) -> int:
+    """Run the program as a child, keep it registered, and return its exit code."""
+    ready_socket = open_ready_port(port) if (port := settings.ready_port) else None
+    os.environ.pop(READY_PORT_VARIABLE, None)
+    listener, address = channel.listen()
+    env |= {"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name}
+    env |= channel.variable_for(service_of(settings.name), address)
+    if sys.platform != "win32":
+        supervisor = fork_supervisor(command, env, filter(None, (listener, ready_socket)))
+
+    import asyncio
+
+    from waypost._cli.client_calls import log_warnings
+    from waypost._cli.run import child
+    from waypost._cli.run.program_server import ProgramServer
+    from waypost._cli.run.provider import RunCommand, Start
+
+    if sys.platform == "win32":
+        from waypost._cli.run.windows import start_program
+
+        start: Start = lambda _: start_program(command, env)  # noqa: E731
+    else:
+        start: Start = partial(child.follow_program, supervisor)
+    log_warnings()
+    server = ProgramServer(settings, listener, address.secret, load_from)
+    try:
+        program = asyncio.run(RunCommand(server, ready_socket, stop_signal).run(start))
+    except OSError as error:
+        return child.report_failed_start(command[0], error)
+    if sys.platform != "win32" and (status := program.ended.result()) < 0:
+        die_of(-status)  # Shells and systemd treat an exit code differently.
+    return program.exit_code
+
+
+def _environment(options: Mapping[str, Any], no_patch: Sequence[str]) -> dict[str, str]:
     """Return the variables to add to the program's environment."""
-    env = {variable: details[key] for key, variable in _VARIABLES.items() if details[key]}
-    if namespace is not None:  # The program finds any other source by itself.
-        env[NAMESPACE_VARIABLE] = namespace or NO_NAMESPACE
+    env = {variable: options[key] for key, variable in _VARIABLES.items() if options[key]}
+    if options["namespace"] is not None:  # The program finds any other source by itself.
+        env[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
     if is_given("server"):  # The default would take precedence over the program's .env file.
-        env[ADDRESS_VARIABLE] = _without_secret(server.strip())
+        env[ADDRESS_VARIABLE] = _without_secret(options["server"].strip())
+    if no_patch:
+        env[NO_PATCH_VARIABLE] = ",".join(no_patch)
     # An enclosing 'waypost run' may have set these variables.
-    env[ARGUMENTS_VARIABLE] = env[RECEIVER_VARIABLE] = env[MAIN_VARIABLE] = ""
+    env |= {RUN_VARIABLE: " ", channel.CHANNEL_VARIABLE: ""}
     return env | {"PYTHONPATH": python_path()}
 
 
@@ -209,4 +233,6 @@ def _replace(command: Sequence[str], env: Mapping[str, str]) -> int:
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(command[0], list(command), {**os.environ, **env})
     except OSError as error:
-        return child.report_failed_start(command[0], error)
+        from waypost._cli.run.child import report_failed_start
+
+        return report_failed_start(command[0], error)

@@ -1,432 +1,180 @@
-"""Keeps an instance registered while ``waypost register`` or ``waypost run`` is running.
+"""Runs the lifecycle for ``waypost register`` and ``waypost run``, and prints its events.
 
-With a program, the command acts as a wrapper. It starts the program and registers the
-instance once the port accepts connections. On SIGTERM or SIGINT, it drains the instance, waits
-for the requests in flight, forwards the signal, and ends in the same way as the program. A second
-signal skips the wait. All other signals are forwarded immediately, because programs give them their
-own meanings. For example, many servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
-
-If a hook in the program registers the service, the wrapper only forwards signals.
-
-Registry problems never stop the program. It starts even if the registry is unreachable and is
-registered later. It also keeps running if a newer registration takes over its id.
+On SIGTERM or SIGINT, ``waypost run`` drains the instance, forwards the signal, and ends in the same
+way as the program. A second signal skips the drain, and a signal during the program's own shutdown
+kills it. All other signals are forwarded immediately, because programs give them their own
+meanings. For example, many servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
 """
 
 import asyncio
 import contextlib
 import signal
 import socket
-import sys
 from collections.abc import Awaitable, Callable
-from functools import partial
-from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Final
 
 import click
 import msgspec
 
-import waypost
-from waypost._cli import exits, output
+from waypost._cli import output
 from waypost._cli.client_calls import log_events
 from waypost._cli.options import is_json_chosen
 from waypost._cli.run import child
-from waypost._cli.run.listeners import find_address, open_ports, warn_of_other_ports
-from waypost._cli.run.load import PAUSE_S, SHORT_PAUSE_S, ProgramLoad
-from waypost._cli.run.supervisor import fork_supervisor
+from waypost._cli.run.program_server import ProgramServer, accepts
+from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import visible, warn
 from waypost._client import signals
-from waypost._client.registration import drain_to_stop, note_crash
-from waypost._client.variables import NOT_REGISTERED, REGISTER_VARIABLE, is_on
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
-from waypost.errors import Denied, Unavailable, WaypostError
-from waypost.integrations._hook_messages import DATAGRAM_BYTES, Receiver
-from waypost.integrations._instrument.program import NO_HOOK, WAIT_FOR_PORT_S
-from waypost.integrations._options import service_of
+from waypost._protocol.provider_wire import Drained
+from waypost._serving.lifecycle import RESPONSE_TIMEOUT_S, Events, Lifecycle, Server, announcement
+from waypost._serving.settings import LOOK_S, WARN_S, Settings
+from waypost._serving.sockets import Listening
+from waypost.errors import WaypostError
+from waypost.model import Instance
 
-RETRY_S: Final = 1.0
-"""The delay between registration attempts.
-
-The program receives no traffic until it is registered, so the delay is short.
-"""
-PROBE_S: Final = 1.0
-"""The timeout for checking whether the registry or the program's port responds.
-
-Shutdown waits for this check, so the timeout is short.
-"""
 _ENDED_EARLY: Final = (
     "The program exited before the drain was complete, so requests may have failed. Send stop "
     "signals only to 'waypost run' (with systemd, set KillMode=mixed)."
 )
-DRAIN_S: Final = 25.0
-"""Generated responses are long, so a drain may use most of the 30 s that Kubernetes allows."""
-_T = TypeVar("_T")
+
+Start = Callable[[Callable[[], Awaitable[bool]]], Awaitable[child.Program]]
+"""Returns the running program. The argument is ``goes_on`` of ``child.follow_program``."""
 
 
-class Provider:
-    """The state of one run of either command."""
+class _Command(Events):
+    def __init__(self, server: Server, ready_socket: socket.socket | None) -> None:
+        self._lifecycle = Lifecycle(server, self, ready_socket)
+        self._has_program = isinstance(server, ProgramServer)
+        self._is_json = is_json_chosen() if self._has_program else not output.is_for_people()
+        self._has_started = False
+        self._signal = 0
+        """The latest stop signal."""
 
-    def __init__(
-        self,
-        name: str,
-        namespace: str | None,
-        details: dict[str, Any],
-        *,
-        drain_s: float = DRAIN_S,
-        load_from: str = "",
-    ) -> None:
-        """Store the settings. ``details`` has the keyword arguments for ``Registry.register``."""
-        self._name, self._namespace = name, namespace
-        self._details = details
-        self._chosen_port: int | None = details["port"]
-        self._port_watch: asyncio.Task[None] | None = None
-        self._load_from = load_from
-        self._load: ProgramLoad | None = None
-        """The load of the instance, while this process is responsible for its drain."""
-        self._hooks: tuple[socket.socket, Receiver] | None = None
-        self._drain_s = drain_s
-        self._is_json = not output.is_for_people()
-        self._signals: asyncio.Queue[int] = asyncio.Queue()
-        self._registration: waypost.Registration | None = None
-        self._registering = asyncio.Lock()
-        """Held while a registration attempt is in flight."""
-        self._command: tuple[str, ...] = ()
-        self._start: Callable[[], Awaitable[child.Program]] | None = None
-        self._program: child.Program | None = None
-        self._has_served = False
-        self._linger_s = 0.0
-        self._stop_signal = 0
-        """The signal used to stop the program, or 0 to forward the signal that was received."""
+    def updated(self) -> None:
+        # A unit must also start during an outage of the registry, and a verdict can take minutes.
+        if not self._has_started:
+            self._has_started = True
+            notify_systemd("READY=1")
+            log_events()
 
-    @property
-    def fatal_signal(self) -> int:
-        """The signal that has killed the program, or 0."""
-        if self._program is None or not self._program.ended.done():
-            return 0
-        return 0 if self._program.ended.cancelled() else max(0, -self._program.ended.result())
+    def drained(self, instance: Instance, result: Drained) -> None:
+        text = "Drained at once, because no other instance can take calls."
+        if not result.is_last:
+            by = output.confirmation_text(result.watchers, result.unseen, result.unreached)
+            text = f"Drained, {by}."
+        self._report("drained", instance, text)
 
-    def validate(self) -> None:
-        """Raise ``Invalid`` for wrong settings, without connecting to the registry."""
-        port = self._details["port"]
-        details = self._details.copy()
-        details["port"] = PLACEHOLDER_PORT if port is None else port
+    def deregistered(self, instance: Instance, crash: str) -> None:
+        text = f"Deregistered, because {crash}." if crash else "Deregistered."
+        self._report("deregistered", instance, text)
 
-        async def validate() -> None:
-            async with waypost.connect("static:", namespace=self._namespace) as registry:
-                registry.register(self._name, **details)  # Only awaiting the result would register.
+    def _on_signal(self, number: int) -> None:
+        self._lifecycle.stop("leave" if self._signal else "drain")
+        self._signal = number
 
-        asyncio.run(validate())
-
-    def wrap(
-        self,
-        command: tuple[str, ...],
-        env: dict[str, str],
-        stop_signal: str | None,
-        linger_s: float,
-    ) -> None:
-        """Prepare to run a program. This must be called before the event loop starts."""
-        self._command = command
-        udp = socket.socket(type=socket.SOCK_DGRAM)
-        udp.setblocking(False)
-        receiver = Receiver(udp, service_of(self._name))
-        self._hooks, env = (udp, receiver), env | receiver.environment
-        if sys.platform == "win32":
-            from waypost._cli.run.windows import start_program
-
-            self._start = partial(start_program, command, env)
-        else:
-            supervisor = fork_supervisor(command, env)
-            self._start = partial(child.start_program, supervisor, self._is_replaced)
-        self._linger_s = linger_s
-        self._is_json = is_json_chosen()
-        if stop_signal is not None:
-            self._stop_signal = signal.Signals[f"SIG{stop_signal}"]
-
-    async def run(self, server: str) -> int:
-        """Run until the command is stopped or the program exits, and return the exit code."""
-        ends = {*signals.STOP, self._stop_signal or signal.SIGTERM}
-        if self._start is None:
-            ends.update(signals.HANGUP)
-        signals.on_signals(ends, self._signals.put_nowait)
-        async with waypost.connect(server, namespace=self._namespace) as registry:
-            if self._start is None:
-                return await self._run(registry)
-            try:
-                self._program = await self._start()
-            except OSError as error:
-                return child.report_failed_start(self._command[0], error)
-            self._program.pass_signals_on(but=ends)
-            try:
-                return await self._run(registry)
-            finally:
-                await self._program.close()
-                if self._hooks is not None:
-                    self._hooks[0].close()
-
-    async def _is_replaced(self) -> bool:
-        """Return True if the port still accepts connections after the main process has exited."""
-        try:
-            async with asyncio.timeout(PROBE_S if self._has_served else WAIT_FOR_PORT_S):
-                await self._find_port()
-                return await child.serves(*self._address, None)
-        except TimeoutError:
-            return False
-
-    async def _run(self, registry: waypost.Registry) -> int:
-        task = asyncio.create_task(
-            self._live_until_hooked(registry, *self._hooks) if self._hooks else self._live(registry)
-        )
-        signalled = asyncio.create_task(self._signals.get())
-        crash = ""
-        waiting: set[asyncio.Future[Any]] = {signalled, task}
-        if self._program is not None:
-            waiting.add(self._program.ended)
-        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        if self._program is not None and self._program.ended.done():
-            if signalled.done() or not self._signals.empty():
-                warn(_ENDED_EARLY)
-            else:
-                crash = self._program.crash
-                await self._finish_attempt()
-        elif signalled.done():
-            await self._finish_attempt()
-            await _cancelled(task)
-            await self._wind_down(registry, signalled.result())
-        else:  # Without a program, the task ends if the registration is permanent or has failed.
-            return task.result()
-        signalled.cancel()
-        await _cancelled(task)
-        if self._registration is not None:
-            note_crash(self._registration, crash)
-            await self._registration.leave()
-            if self._registration.state != "leaving":  # Otherwise, leave() has logged a warning.
-                self._report(
-                    "deregistered", f"Deregistered, because {crash}." if crash else "Deregistered."
-                )
-        return exits.OK if self._program is None else self._program.exit_code
-
-    async def _live_until_hooked(
-        self, registry: waypost.Registry, udp: socket.socket, receiver: Receiver
-    ) -> int:
-        """Keep the program registered until one of its hooks takes over."""
-
-        async def live() -> None:
-            try:
-                await self._live(registry)
-            except WaypostError as error:
-                warn(f"The program is still running but is no longer registered. {error}")
-                self._registration = None
-
-        async def expect_hook() -> None:
-            await asyncio.sleep(WAIT_FOR_PORT_S)
-            warn(NO_HOOK)
-
-        loop, state = asyncio.get_running_loop(), "wrapper"
-        async with asyncio.TaskGroup() as tasks:
-            task = tasks.create_task(live())
-            while True:
-                try:
-                    message, sender = await loop.sock_recvfrom(udp, DATAGRAM_BYTES)
-                except ConnectionError:  # Windows reports here that a reply was not delivered.
-                    continue
-                previous = receiver.selected
-                kind, address = receiver.receive(message)
-                if kind == "query":
-                    if self._chosen_port:
-                        is_open = self._chosen_port in await open_ports()
-                    else:
-                        is_open = self._has_served and state == "wrapper"
-                    if is_open:
-                        receiver.selected = "{} {}".format(*self._address)
-                    receiver.reply(sender)
-                elif kind == "start" and state == "wrapper" and not self._has_served:
-                    await self._hand_over(task)
-                    state, task = "starting", tasks.create_task(expect_hook())
-                elif kind == "withdraw" and state == "starting":
-                    task.cancel()
-                    state, task = "wrapper", tasks.create_task(live())
-                elif kind == "serving":
-                    if address != previous or state != "hook":
-                        self._watch_ports(int(address.rpartition(" ")[2]))
-                    await self._hand_over(task)
-                    state = "hook"
-
-    async def _hand_over(self, task: "asyncio.Task[None]") -> None:
-        await self._finish_attempt()
-        await _cancelled(task)
-        registration, self._registration, self._load = self._registration, None, None
-        if registration is not None:  # The program opened a port before its hook started.
-            await registration.leave()
-
-    def _watch_ports(self, selected: int) -> None:
-        if self._port_watch is not None:
-            self._port_watch.cancel()
-        if self._chosen_port is None:
-            self._port_watch = asyncio.create_task(warn_of_other_ports(selected))
-
-    async def _live(self, registry: waypost.Registry) -> int:
-        """Register the instance and wait until the registration ends."""
-        if not is_on(REGISTER_VARIABLE):
-            warn(f"{self._name} {NOT_REGISTERED}")
-            if self._details["ttl"]:
-                await asyncio.Event().wait()
-            return exits.OK
-        await self._find_port()
-        load = self._load = ProgramLoad(*self._address, self._load_from)
-        if self._program is not None:
-            await self._wait_for_port()
-        await load.wait_until_loaded()
-        registration = self._registration = await self._register(registry)
-        log_events()
-        instance = registration.instance
-        self._watch_ports(instance.port)
-        is_permanent = self._details["ttl"] == 0
-        self._report(
-            "registered",
-            f"Registered {instance.service}/{instance.id} at "
-            f"{join_host_port(instance.host, instance.port)} "
-            + (
-                "permanently. Use 'waypost deregister' to remove it."
-                if is_permanent
-                else "until this command exits."
-            )
-            + (" No server hook is active, so the wrapper drains it." if self._program else ""),
-        )
-        if is_permanent and self._program is None:
-            # Forget the registration, so that the instance is not deregistered when this command
-            # exits.
-            self._registration = None
-            return exits.OK
-        load.registration = registration
-        reporting = asyncio.create_task(load.report(registry, registration))
-        try:
-            if (error := await registration.ended()) is not None:
-                raise error
-        finally:
-            await _cancelled(reporting)
-        return exits.OK
-
-    @property
-    def _address(self) -> tuple[str, int]:
-        return self._details["host"] or "localhost", self._details["port"]
-
-    async def _find_port(self) -> None:
-        if self._details["port"] is None:
-            host, port = await find_address(WAIT_FOR_PORT_S)
-            self._details |= {"host": self._details["host"] or host, "port": port}
-
-    async def _wait_for_port(self) -> None:
-        host, port = self._address
-        self._has_served = await child.serves(host, port, WAIT_FOR_PORT_S)
-        if self._has_served:
-            return
-        address = join_host_port(host, port)
-        problem = f"Nothing is accepting connections at {address} after {WAIT_FOR_PORT_S:g} s."
-        if await child.is_here(host):
-            warn(
-                f"{problem} The instance will be registered once the port is open. Check that "
-                "the program listens on that address."
-            )
-            self._has_served = await child.serves(host, port, None)
-        else:
-            warn(
-                f"{problem} The address is not local, so the instance is registered anyway. "
-                "Check that consumers can reach it."
-            )
-
-    async def _register(self, registry: waypost.Registry) -> waypost.Registration:
-        has_warned = False
-        while True:
-            try:
-                async with self._registering:
-                    return await registry.register(self._name, **self._details, wait=0)
-            except (Unavailable, Denied) as error:  # The grant may be added later.
-                if self._program is None:
-                    raise
-                if not has_warned:
-                    warn(f"Registration failed and will be retried. {error}")
-                    has_warned = True
-            await asyncio.sleep(RETRY_S)
-
-    async def _finish_attempt(self) -> None:
-        """Wait briefly for a registration attempt that is in flight.
-
-        Consumers can see an instance before this process does, so it may already need a drain.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PROBE_S), self._registering:
-                pass
-
-    async def _wind_down(self, registry: waypost.Registry, number: int) -> None:
-        """Drain the instance, and then stop the program.
-
-        If another stop signal arrives during the drain, the rest of the drain is skipped. If a stop
-        signal arrives while the program is shutting down, the program is killed.
-        """
-        second = asyncio.create_task(self._signals.get())
-        draining = asyncio.create_task(self._finish_requests(registry))
-        waiting: set[asyncio.Future[Any]] = {draining, second}
-        if self._program is not None:
-            waiting.add(self._program.ended)
-        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        await _cancelled(draining)
-        if self._program is not None and self._program.ended.done():
-            warn(_ENDED_EARLY)
-        elif self._program is not None:
-            if second.done():
-                number = second.result()
-                second = asyncio.create_task(self._signals.get())
-            self._program.end(self._stop_signal or number)
-            await asyncio.wait({self._program.ended, second}, return_when=asyncio.FIRST_COMPLETED)
-            if not self._program.ended.done():
-                self._program.kill()
-            await self._program.ended
-        second.cancel()
-
-    async def _finish_requests(self, registry: waypost.Registry) -> None:
-        deadline_s = monotonic() + self._drain_s + self._linger_s
-        is_last = self._registration is not None and await self._drain(registry, self._registration)
-        if self._program is not None and self._load is not None:
-            await self._load.wait_until_idle(deadline_s, SHORT_PAUSE_S if is_last else PAUSE_S)
-
-    async def _drain(self, registry: waypost.Registry, registration: waypost.Registration) -> bool:
-        """Drain the instance. Return True if it is known to be the last one of its service."""
-        try:
-            async with asyncio.timeout(PROBE_S):
-                await registry.status()
-            drained = await drain_to_stop(registration, self._drain_s)
-        except WaypostError as error:
-            warn(f"The instance was not drained. {error}")
-            return False
-        except TimeoutError:
-            warn("The instance was not drained because the registry is not responding.")
-            return False
-        if drained.is_last:
-            self._report("drained", "Drained at once, because no other instance can take calls.")
-        else:
-            confirmation = output.confirmation_text(
-                drained.watchers, drained.unseen, drained.unreached
-            )
-            self._report("drained", f"Drained, {confirmation}.")
-        # The last instance lingers too, because that protects the responses that we cannot see.
-        if self._program is not None:
-            await asyncio.sleep(self._linger_s)
-        return drained.is_last
-
-    def _report(self, event: str, text: str) -> None:
+    def _report(self, event: str, instance: Instance, text: str) -> None:
         """Print an event, ignoring write errors so that a closed pipe is not fatal."""
-        assert self._registration is not None
         with contextlib.suppress(OSError):
             if self._is_json:
-                instance = msgspec.structs.asdict(self._registration.instance)
-                output.print_json({"event": event, **instance})
+                output.print_json({"event": event, **msgspec.structs.asdict(instance)})
             else:
-                click.echo(visible(text), err=self._program is not None)
+                click.echo(visible(text), err=self._has_program)
 
 
-async def _cancelled(task: "asyncio.Task[_T]") -> None:
-    """Cancel a task and wait for it, discarding any exception that it raised."""
-    task.cancel()
-    await asyncio.wait([task])
-    if not task.cancelled():
-        task.exception()
+class RegisterCommand(_Command):
+    """Keeps a fixed address registered. Unlike ``waypost run``, it ends if that is impossible."""
+
+    def __init__(self, settings: Settings, ready_socket: socket.socket | None) -> None:
+        super().__init__(Server(settings, Listening("", settings.get("port"))), ready_socket)
+        self._is_permanent = settings.get("ttl") == 0
+        self._error: WaypostError | None = None
+
+    async def run(self) -> None:
+        signals.on_signals({*signals.STOP, *signals.HANGUP}, self._on_signal)
+        await self._lifecycle.run()
+        if self._error is not None:
+            raise self._error
+
+    def registered(self, instance: Instance, library: str) -> None:  # noqa: ARG002
+        address, end = join_host_port(instance.host, instance.port), "until this command exits."
+        if self._is_permanent:
+            end = "permanently. Use 'waypost deregister' to remove it."
+        self._report(
+            "registered",
+            instance,
+            f"Registered {instance.service}/{instance.id} at {address} {end}",
+        )
+
+    def updated(self) -> None:
+        if self._error is None:
+            super().updated()
+        if self._is_permanent:
+            self._lifecycle.stop("disconnect")
+
+    def refused(self, name: str, error: WaypostError) -> None:
+        registration = self._lifecycle.registration
+        if registration is None or registration.error is not None:
+            self._error = error
+            self._lifecycle.stop("leave")
+        else:  # The client keeps retrying.
+            super().refused(name, error)
+
+
+class RunCommand(_Command):
+    """Keeps a program registered. Problems with the registry never stop the program."""
+
+    _program: child.Program
+
+    def __init__(
+        self, server: ProgramServer, ready_socket: socket.socket | None, stop_signal: int
+    ) -> None:
+        """Store the settings. If ``stop_signal`` is 0, the program gets the received signal."""
+        super().__init__(server, ready_socket)
+        self._server, self._stop_signal = server, stop_signal
+        self._is_program_stopping = False
+        server.stop_program = self._stop_program
+
+    async def run(self, start: Start) -> child.Program:
+        """Return the program after it has ended, or raise ``OSError`` if it cannot be run."""
+        program = self._program = await start(self._is_replaced)
+        ends = {*signals.STOP, self._stop_signal or signal.SIGTERM}
+        signals.on_signals(ends, self._on_signal)
+        program.pass_signals_on(but=ends)
+        program.ended.add_done_callback(self._on_exit)
+        try:
+            await self._lifecycle.run()
+        finally:
+            await program.close()
+        return program
+
+    def registered(self, instance: Instance, library: str) -> None:
+        self._report("registered", instance, announcement(instance, library))
+
+    def _on_signal(self, number: int) -> None:
+        if self._is_program_stopping:
+            self._program.kill()
+        super()._on_signal(number)
+
+    def _on_exit(self, _: object) -> None:
+        if not self._signal:
+            self._server.crash = self._program.crash
+        elif not self._is_program_stopping:
+            warn(_ENDED_EARLY)
+        self._lifecycle.stop("leave")
+
+    async def _stop_program(self) -> None:
+        if not self._program.ended.done():
+            self._is_program_stopping = True
+            self._program.end(self._stop_signal or self._signal)
+            await self._program.ended
+
+    async def _is_replaced(self) -> bool:
+        """Return True if the program still serves after its main process has exited."""
+        server = self._server
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(WARN_S if server.listening is None else RESPONSE_TIMEOUT_S):
+                while True:
+                    await asyncio.sleep(LOOK_S)  # The process's own hook may still be connected.
+                    if server.listening and (server.library or await accepts(server.listening)):
+                        return True
+        return False

@@ -1,33 +1,41 @@
 """The ``waypost register`` command, and the options that it shares with ``waypost run``."""
 
-import os
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 import waypost
-from waypost._cli.client_calls import log_warnings, run
 from waypost._cli.options import (
     address_option,
     distinct_keys,
     duration,
+    is_given,
     json_option,
     namespace_option,
     pair,
     with_options,
 )
-from waypost._cli.run.provider import Provider
-from waypost._client.check import complete_checks
-from waypost._client.variables import VERSION_VARIABLE, ZONE_VARIABLE
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._client.variables import HOST_VARIABLE, READY_PORT_VARIABLE, VERSION_VARIABLE
+from waypost._protocol.concealed import conceal, reveal
+from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_wildcard
 from waypost.errors import Invalid
+
+if TYPE_CHECKING:
+    from waypost._serving.settings import Settings
 
 instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
     click.option(
         "--host",
-        help="The host that consumers connect to. [default: this machine's address as seen by "
-        "the registry]",
+        help=f"The host that consumers connect to. [default: ${HOST_VARIABLE}, or an address of "
+        "this machine]",
+    ),
+    click.option(
+        "--ready-port",
+        type=click.IntRange(1, 65535),
+        metavar="PORT",
+        help="Respond on this port with 200 while the instance is ready, and otherwise with 503. "
+        f"[default: ${READY_PORT_VARIABLE}, or none]",
     ),
     click.option(
         "--id", help="The instance id. [default: derived from the machine and the address]"
@@ -89,7 +97,7 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
 @click.argument("name")
 @click.option("--port", type=int, required=True, help="The port that the service listens on.")
 @instance_options
-def register(name: str, namespace: str | None, server: str, **options: Any) -> int | None:
+def register(name: str, **options: Any) -> int | None:
     """Register an instance of the service NAME for as long as this command runs.
 
     With --ttl 0, the instance is permanent and the command exits. To start and register a program,
@@ -99,26 +107,68 @@ def register(name: str, namespace: str | None, server: str, **options: Any) -> i
     Exit codes: 0 stopped and deregistered, 3 registry unavailable,
     4 request rejected or id taken over by another instance.
     """
-    details = instance_details(**options)
-    provider = Provider(name, namespace, details)
-    provider.validate()
+    from waypost._cli.client_calls import log_warnings, run
+    from waypost._cli.run.provider import RegisterCommand
+    from waypost._serving.sockets import open_ready_port
+
+    settings = settings_of(name, options)
+    settings.options.update(wait=0, linger=0)  # The server outlives this command.
+    ready_socket = open_ready_port(port) if (port := settings.ready_port) else None
     log_warnings()
-    return run(provider.run(server), f"register {name!r}", server)
+    return run(
+        RegisterCommand(settings, ready_socket).run(), f"register {name!r}", options["server"]
+    )
 
 
-def instance_details(
-    checks: Sequence[str], check_interval: float, **details: Any
-) -> dict[str, Any]:
-    """Convert the values of the options to the keyword arguments of ``Registry.register``."""
-    parsed = _checks(checks, check_interval, details["port"] or PLACEHOLDER_PORT)
-    zone = os.environ.get(ZONE_VARIABLE, "")
-    return details | {"zone": zone, "meta": dict(details["meta"]), "checks": parsed}
+def settings_of(name: str, options: dict[str, Any]) -> "Settings":
+    """Return the settings for the current command's options, or raise ``Invalid``.
+
+    The program of ``waypost run`` waits for this function, so it must not import the client.
+    """
+    from waypost._serving.settings import Settings, given, read_variables
+
+    values = given({key: value for key, value in options.items() if is_given(key)})
+    values.pop("check_interval", None)
+    if "checks" in values:
+        port = options["port"] or PLACEHOLDER_PORT
+        values["checks"] = _checks(options["checks"], options["check_interval"], port)
+    if "meta" in values:
+        values["meta"] = dict(values["meta"])
+    if options["namespace"] is not None:
+        values["namespace"] = options["namespace"]
+    # A program receives these options as variables, and may change them, as at a reload.
+    variables = {
+        "registry": conceal(values.pop("server", None)),
+        "version": values.pop("version", None),
+    }
+    settings = Settings(name, values, read_variables() | given(variables))
+    _validate(settings)
+    return settings
 
 
-def _checks(texts: Sequence[str], interval: float, port: int) -> list[waypost.Check] | None:
-    """Parse and validate the ``--check`` values. Return None if there are none."""
-    if not texts:
-        return None
+def _validate(settings: "Settings") -> None:
+    from waypost._protocol.connection_string import parse_connection_string
+    from waypost._protocol.static_instances import is_static
+    from waypost.model import Instance, validate_instance, validate_ttl
+
+    get, meta = settings.get, settings.get("meta", {})
+    if (registry := get("registry")) and not is_static(reveal(registry)):
+        parse_connection_string(registry)
+    if get("mcp") is not None or get("a2a") is not None:
+        from waypost._protocol.mcp_a2a.descriptions import as_meta
+
+        meta = meta | as_meta(get("mcp"), get("a2a"))
+    refuse_wildcard(host := get("host", "localhost"))
+    validate_ttl(round(get("ttl", 0) * 1000))
+    address = get("id", "any"), host, get("port", PLACEHOLDER_PORT)
+    details = get("weight"), get("zone", ""), get("version", ""), get("tags", ()), meta
+    validate_instance(Instance(settings.name_in_lane, *address, *details))
+
+
+def _checks(texts: Sequence[str], interval: float, port: int) -> "list[waypost.Check]":
+    """Parse and validate the ``--check`` values."""
+    from waypost._client.check import complete_checks
+
     checks = [_check(text, interval) for text in texts]
     try:
         # This call only validates the checks, so its result is discarded.
@@ -129,7 +179,7 @@ def _checks(texts: Sequence[str], interval: float, port: int) -> list[waypost.Ch
     return checks
 
 
-def _check(text: str, interval: float) -> waypost.Check:
+def _check(text: str, interval: float) -> "waypost.Check":
     kind, equals, target = text.partition("=")
     if kind not in ("http", "tcp", "grpc", "mcp") or (equals and not target):
         raise click.BadParameter(

@@ -10,7 +10,7 @@ On Linux, the supervisor adopts orphaned descendants (PR_SET_CHILD_SUBREAPER in 
 also tracks programs that daemonize or replace themselves. On other systems, it can only signal the
 program's process group.
 
-The wrapper sends single bytes. A 0 starts the program, and any other value is a signal to forward.
+The wrapper sends single bytes, each of which is a signal to forward.
 The supervisor sends lines: either ``failed ERRNO``, or ``started`` and later ``ended STATUS LEFT``,
 where LEFT is 1 if descendants are still running. It closes the socket when all of them have exited.
 """
@@ -23,12 +23,11 @@ import socket
 import subprocess
 import sys
 import time
-import traceback
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NoReturn
 
-START: Final = 0
+from waypost._serving.processes import parents
+
 END_S_MAX: Final = 5.0
 """The grace period between SIGTERM and SIGKILL if ``waypost run`` dies before the program.
 
@@ -41,10 +40,13 @@ _SET_NAME: Final = 15
 _SET_SUBREAPER: Final = 36
 
 
-def fork_supervisor(command: Sequence[str], env: Mapping[str, str]) -> socket.socket:
-    """Fork a supervisor process for the program, and return a socket connected to the supervisor.
+def fork_supervisor(
+    command: Sequence[str], env: Mapping[str, str], unused: Iterable[socket.socket]
+) -> socket.socket:
+    """Fork a supervisor that starts the program, and return a socket connected to the supervisor.
 
-    The program itself is not started yet. Call this function while the process has only one thread.
+    Call this function while the process has only one thread. All of its signals then stay blocked,
+    until it is able to pass them on. The supervisor closes the ``unused`` sockets.
     """
     ours, theirs = socket.socketpair()
     # Block all signals before forking, so that they stay blocked in the supervisor. The supervisor
@@ -52,9 +54,9 @@ def fork_supervisor(command: Sequence[str], env: Mapping[str, str]) -> socket.so
     # waypost'.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     if os.fork() == 0:
-        ours.close()
+        for each in ours, *unused:
+            each.close()
         _supervise(_Supervisor(theirs, command, env, mask))
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     theirs.close()
     return ours
 
@@ -91,7 +93,7 @@ def _supervise(supervisor: "_Supervisor") -> NoReturn:
     try:
         supervisor.run()
     except BaseException:  # noqa: BLE001  (never unwind into the wrapper's code)
-        traceback.print_exc()
+        sys.excepthook(*sys.exc_info())
     finally:
         os._exit(0)
 
@@ -110,7 +112,9 @@ class _Supervisor:
         self._command = command
         self._env = env
         self._mask = mask
-        self._is_socket_activated = os.environ.get("LISTEN_PID") == str(os.getppid())
+        # With these variables, systemd names the process that it has started.
+        names = "LISTEN_PID", "WATCHDOG_PID"
+        self._pid_variables = [each for each in names if os.environ.get(each) == str(os.getppid())]
         self._program: subprocess.Popen[bytes]
         self._is_running = False
         self._kill_at: float | None = None
@@ -126,7 +130,7 @@ class _Supervisor:
         signal.set_wakeup_fd(waking.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
-        if self._wrapper.recv(1) != bytes([START]) or not self._start():
+        if not self._start():
             return
         while self._reap():
             sources = [woken, self._wrapper] if self._has_wrapper else [woken]
@@ -192,8 +196,8 @@ class _Supervisor:
         """Set up the program's process between fork and exec."""
         _prctl(_SET_DEATH_SIGNAL, signal.SIGTERM)  # Stop the program if the supervisor is killed.
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
-        if self._is_socket_activated:
-            os.environ["LISTEN_PID"] = str(os.getpid())
+        for each in self._pid_variables:
+            os.environ[each] = str(os.getpid())
 
     def _send(self, number: int) -> None:
         """Send a signal to the program's main process.
@@ -276,16 +280,6 @@ def _send(kill: Callable[[int, int], None], pid: int, number: int) -> None:
 
 def _children() -> list[int]:
     return [pid for pid, parent in parents().items() if parent == os.getpid()]
-
-
-def parents() -> dict[int, int]:
-    """Return the parent of each process, read from Linux's /proc."""
-    found: dict[int, int] = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # Skip a process that exits during the scan.
-            _, parent, *_ = stat.read_bytes().rpartition(b")")[2].split()
-            found[int(stat.parent.name)] = int(parent)
-    return found
 
 
 def _prctl(option: int, value: int | bytes) -> None:

@@ -1,8 +1,7 @@
 """Installs the server hooks and client adapters in a program that does not import them.
 
-``waypost run`` calls ``instrument`` before the program starts. Each module in ``clients`` and
-``servers`` has a function ``install``, which runs when the program imports its library. Those
-modules only connect a library to the existing adapter or hook.
+``waypost run`` installs the patches before the program starts. Each module in ``clients`` and in
+``_servers`` has a function ``install``, which runs when the program imports its library.
 
 Every process of the program imports this package, possibly before gevent patches the standard
 library. It must not import ``ssl`` or ``asyncio``, start a thread or open a connection.
@@ -10,9 +9,9 @@ library. It must not import ``ssl`` or ``asyncio``, start a thread or open a con
 
 from typing import TYPE_CHECKING, Any, Unpack
 
-from waypost.integrations._hook_defaults import defaults
-from waypost.integrations._instrument import clients, servers
-from waypost.integrations._instrument.patches import install_on_import, warn
+from waypost.integrations._instrument import clients
+from waypost.integrations._patches import automatic, install_on_import, warn
+from waypost.integrations._servers import patch_servers
 
 if TYPE_CHECKING:
     from waypost.integrations._options import HookOptions
@@ -26,8 +25,9 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
     """Call hosts that end in ``.waypost`` by name, and register the server in this process.
 
     This function does for one process what ``waypost run`` does for a program. Call it before the
-    server starts. A later call can add a name and options. If it contradicts an earlier call or
-    ``waypost run``, it logs a warning and the earlier value stays.
+    server starts. A later call can add a name and options. If it contradicts an earlier call, it
+    logs a warning and the earlier value stays. Under ``waypost run``, the options replace the
+    command's, except for the name and the ports.
 
     Args:
         name: The service name. Without it, nothing is registered.
@@ -48,6 +48,11 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
         elif unused := sorted(options.keys() - {"registry"}):
             raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
     install_patches(name, {key: value for key, value in options.items() if value is not None})
+    if name is not None:
+        from waypost._serving.observer import stop_signal
+
+        stop_signal.prepare()  # The server may run on another thread.
+        install_on_import("multiprocessing.process", f"{__name__}.spawned_workers", _names[0])
 
 
 def install_patches(name: str | None, options: dict[str, Any]) -> None:
@@ -60,13 +65,12 @@ def install_patches(name: str | None, options: dict[str, Any]) -> None:
         install_on_import(library, f"{clients.__name__}.{patch}", registry)
     if name is not None:
         _names.append(name)
-        defaults[_names[0]] = _options
+        automatic[_names[0]] = _options
         if name != _names[0]:
             ignored.append("name")
-        for library, patch in servers.PATCHES.items():
-            install_on_import(library, f"{servers.__name__}.{patch}", name)
+        patch_servers()
     if ignored:
         warn(
             f"waypost.instrument() cannot change {', '.join(ignored)}. Pass the new value to the "
-            "first call or to 'waypost run', and restart the process."
+            "first call, and restart the process."
         )

@@ -18,8 +18,8 @@ from yarl import URL
 
 from waypost._balance import ServicePool, TrackedEndpoint
 from waypost._protocol.addresses import Address
+from waypost._protocol.call_target import target_of
 from waypost._protocol.destinations import Destination
-from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.instance_pools import InstancePools

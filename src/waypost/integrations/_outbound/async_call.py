@@ -7,7 +7,7 @@ from time import monotonic
 from typing import Any, TypeVar, cast
 
 from waypost._balance import TrackedEndpoint
-from waypost.integrations._call_target import MISDIRECTED
+from waypost._protocol.call_target import MISDIRECTED
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.balanced_call import REPORTS_POLL_S
 from waypost.integrations._outbound.hedge_timer import HedgeTimer

@@ -23,11 +23,11 @@ from waypost._balance.pool import KNOWN_S
 from waypost._balance.throttle import Cause
 from waypost._client.application import never_raises, report_fault
 from waypost._client.service import StartedCall
+from waypost._protocol.call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, status_of_http
 from waypost._protocol.traffic import PATIENCE_S
 from waypost.errors import NoInstance
-from waypost.integrations._call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost.integrations._outbound.balancer import CallRouter
 from waypost.integrations._outbound.call_report import (
     AttemptReport,

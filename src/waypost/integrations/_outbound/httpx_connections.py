@@ -17,8 +17,8 @@ from weakref import ref
 
 from waypost._balance import TrackedEndpoint
 from waypost._client.host_names import is_ip_address
+from waypost._protocol.call_target import target_of
 from waypost._protocol.destinations import Destination
-from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
 from waypost.integrations._outbound.httpcore_waits import Sliced

@@ -17,9 +17,9 @@ import msgspec
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._client.lanes import Mark, mark_of
+from waypost._protocol.call_target import TARGET_HEADER
 from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import BalancedCall, shorter
 from waypost.integrations._outbound.balancer import (

@@ -19,7 +19,7 @@ import msgspec
 
 from waypost._balance import TrackedEndpoint
 from waypost._client.service import StartedCall
-from waypost.integrations._call_target import MISDIRECTED
+from waypost._protocol.call_target import MISDIRECTED
 from waypost.integrations._outbound.balanced_call import REPORTS_POLL_S
 from waypost.integrations._outbound.hedged_call import LOOK_S, HedgedCall
 

@@ -9,8 +9,8 @@ from urllib3 import Timeout, exceptions
 from urllib3.connection import HTTPConnection
 
 from waypost._balance import Outcome, TrackedEndpoint
+from waypost._protocol.call_target import target_of
 from waypost._protocol.http_methods import SAFE_METHODS
-from waypost.integrations._call_target import target_of
 from waypost.integrations._outbound import urllib3_body
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.balancer import CallRouter

@@ -17,8 +17,8 @@ import urllib3
 from urllib3 import Timeout, connection, connectionpool
 
 from waypost._balance import TrackedEndpoint
+from waypost._protocol.call_target import TARGET_HEADER
 from waypost._protocol.destinations import Destination
-from waypost.integrations._call_target import TARGET_HEADER
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.http_client_waits import SlicedResponse
 from waypost.integrations._outbound.reuse import is_too_old, reuse_of

@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._client.lanes import mark_of
+from waypost._protocol.call_target import TARGET_HEADER, target_of
 from waypost._protocol.destinations import Destination, destination_of
 from waypost._protocol.http_methods import SAFE_METHODS
-from waypost.integrations._call_target import TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.balancer import CallRouter
 from waypost.integrations._outbound.call_request import HeaderItems, baggage_in, with_baggage

@@ -7,12 +7,11 @@ from typing import Any, Unpack
 import grpc
 
 from waypost._client import signals
-from waypost.integrations._inbound.own_address import listener_on
-from waypost.integrations._inbound.server_registration import FINISH_S
-from waypost.integrations._options import ServeOptions, conceal_registry
+from waypost._serving.hook import Hook
+from waypost.integrations._options import ServeOptions, checked_options, conceal_registry
 from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
-from waypost.integrations.grpc._server_setup import prepare
+from waypost.integrations.grpc._server_setup import STOP_GRACE_S, add_hook, observe
 
 
 async def serve(
@@ -21,7 +20,7 @@ async def serve(
     *,
     port: int,
     load: "LoadInterceptor | None" = None,
-    stop_grace: float = FINISH_S,
+    stop_grace: float = STOP_GRACE_S,
     **options: Unpack[ServeOptions],
 ) -> None:
     """Start and register a server, and run it until SIGTERM, SIGINT or cancellation.
@@ -35,7 +34,7 @@ async def serve(
             ``add_secure_port``.
         load: The server's ``LoadInterceptor``, if it has one. Otherwise, the calls are measured
             after the server's interceptors have run.
-        stop_grace: How long calls in progress may take to finish at shutdown, in seconds.
+        stop_grace: How long calls in progress may still take after the drain, in seconds.
         **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
             ``Registry.register``, such as ``host`` and ``tags``. See ``ServeOptions``.
 
@@ -44,7 +43,8 @@ async def serve(
         TypeError: An option is unknown.
     """
     conceal_registry(options)
-    registration, _ = prepare(server, name, {**options, "port": port}, load, is_async=True)
+    hook = Hook(name, checked_options(name, {**options, "port": port}))
+    add_hook(server, hook, load, is_async=True)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
     handlers = ExitStack()
@@ -52,12 +52,13 @@ async def serve(
         handlers = signals.on_signals(signals.STOP, lambda _: stopping.set())
     ended = asyncio.ensure_future(server.wait_for_termination())
     ended.add_done_callback(lambda _: stopping.set())
+    observer = observe(hook, loop.call_soon_threadsafe)
     try:
-        registration.start(lambda: listener_on(port), program=loop)
         await stopping.wait()
     finally:
         handlers.close()
-        await asyncio.to_thread(registration.stop, drain=not ended.done())
+        await asyncio.to_thread(observer.leave, drain=not ended.done())
+        observer.close()
         await server.stop(stop_grace)
         await ended
 

@@ -17,8 +17,8 @@ import grpc
 from waypost._client.lanes import LaneScope
 from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
 from waypost._protocol.statuses import EXCEPTION
-from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
-from waypost.integrations._inbound.request_kinds import PROBE_METHODS
+from waypost._serving.load_meter import LoadMeter, MeasuredRequest
+from waypost._serving.request_kinds import PROBE_METHODS
 from waypost.integrations.grpc._internals import handlers_of
 
 ORCA_KEY: Final = "endpoint-load-metrics"

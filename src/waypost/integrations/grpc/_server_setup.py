@@ -1,20 +1,35 @@
 """The preparation that synchronous and asyncio servers share."""
 
-from typing import Any
+from typing import Any, Final
 
-from waypost.integrations._inbound.server_registration import ServerRegistration
-from waypost.integrations._options import HookOptions, with_defaults
-from waypost.integrations.grpc._call_meter import CallMeter, measure_servicers
+from waypost._serving.hook import Hook
+from waypost._serving.observer import CallSoon, Observer
+from waypost._serving.sockets import Listening, own_listener
+from waypost.integrations.grpc._call_meter import measure_servicers
 from waypost.integrations.grpc._rejecter import Rejecter
 
+STOP_GRACE_S: Final = 2.0
+"""The time for the calls that remain after the drain. The whole stop fits into the usual limits."""
 
-def prepare(
-    server: Any, name: str, options: HookOptions, load: Any = None, *, is_async: bool
-) -> tuple[ServerRegistration, CallMeter | None]:
+
+def add_hook(server: Any, hook: Hook, load: Any = None, *, is_async: bool) -> Any:
     """Make a server measure and check its calls. ``load`` is its ``LoadInterceptor``, if any."""
-    meter = load._meter if load else measure_servicers(server)  # noqa: SLF001
-    registration = ServerRegistration(name, meter, with_defaults(name, options), protocol="grpc")
+    if meter := load._meter if load else measure_servicers(server):  # noqa: SLF001
+        meter.lane, hook.meter = hook.meter.lane, meter
     rejecter = load._rejecter if load else Rejecter(is_async=is_async)  # noqa: SLF001
-    rejecter.name = registration.name
+    rejecter.name = hook.name
     server.add_generic_rpc_handlers((rejecter,))
-    return registration, meter
+    server.waypost_has_hook = True
+    return server
+
+
+def address_of(port: int) -> Listening:
+    return own_listener(port) or Listening("", port)
+
+
+def observe(hook: Hook, call_soon: CallSoon | None = None) -> Observer:
+    """Observe a server that has started, and whose caller handles the signals."""
+    observer = Observer(hook, "grpcio")
+    observer.hold_signal = lambda: None
+    observer.serve([address_of(hook.settings.get("port"))], call_soon, "grpc")
+    return observer

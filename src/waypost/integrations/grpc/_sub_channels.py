@@ -15,11 +15,11 @@ from waypost._balance import Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_grpc_code
 from waypost._client.lanes import Mark, lane_or, mark_of
 from waypost._client.service import LiveService, StartedCall
+from waypost._protocol.call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost._protocol.destinations import Destination
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.statuses import CONNECT
 from waypost._protocol.tally import is_early
-from waypost.integrations._call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
 from waypost.integrations._outbound.call_request import (

@@ -2,18 +2,20 @@
 
 import inspect
 import signal
-from contextlib import ExitStack, suppress
-from typing import Any, Unpack
+from contextlib import ExitStack, closing, suppress
+from typing import Any, Final, Unpack
 
 import grpc
 
 from waypost._client import signals
-from waypost.integrations._inbound.own_address import listener_on
-from waypost.integrations._inbound.server_registration import FINISH_S, LOOK_S
-from waypost.integrations._options import ServeOptions, conceal_registry
+from waypost._serving.hook import Hook
+from waypost.integrations._options import ServeOptions, checked_options, conceal_registry
 from waypost.integrations.grpc._call_meter import CallMeter
 from waypost.integrations.grpc._rejecter import Rejecter
-from waypost.integrations.grpc._server_setup import prepare
+from waypost.integrations.grpc._server_setup import STOP_GRACE_S, add_hook, observe
+
+_SIGNAL_S: Final = 0.1
+"""How often to look for a signal, which does not end the wait for the server."""
 
 
 def serve(
@@ -22,7 +24,7 @@ def serve(
     *,
     port: int,
     load: "LoadInterceptor | None" = None,
-    stop_grace: float = FINISH_S,
+    stop_grace: float = STOP_GRACE_S,
     **options: Unpack[ServeOptions],
 ) -> None:
     """Start and register a server, and block until SIGTERM, SIGINT or ``server.stop``.
@@ -36,7 +38,7 @@ def serve(
             ``add_secure_port``.
         load: The server's ``LoadInterceptor``, if it has one. Otherwise, the calls are measured
             after the server's interceptors have run.
-        stop_grace: How long calls in progress may take to finish at shutdown, in seconds.
+        stop_grace: How long calls in progress may still take after the drain, in seconds.
         **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
             ``Registry.register``, such as ``host`` and ``tags``. See ``ServeOptions``.
 
@@ -47,22 +49,22 @@ def serve(
     conceal_registry(options)
     if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
-    registration, _ = prepare(server, name, {**options, "port": port}, load, is_async=False)
+    hook = Hook(name, checked_options(name, {**options, "port": port}))
+    add_hook(server, hook, load, is_async=False)
     received: list[int] = []
     is_serving = True
     server.start()
-    try:
+    with ExitStack() as stack:
+        stack.callback(lambda: server.stop(stop_grace).wait())
         with ExitStack() as handlers:
             with suppress(ValueError):  # Only the main thread can handle signals.
                 for number in signals.STOP:
                     previous = signal.signal(number, lambda number, _: received.append(number))
                     handlers.callback(signal.signal, number, previous)
-            registration.start(lambda: listener_on(port))
+            observer = stack.enter_context(closing(observe(hook)))
             while is_serving and not received:
-                is_serving = server.wait_for_termination(LOOK_S)  # True means that it timed out.
-    finally:
-        registration.stop(drain=is_serving)
-        server.stop(stop_grace).wait()
+                is_serving = server.wait_for_termination(_SIGNAL_S)  # True means that it timed out.
+        observer.leave(drain=is_serving)
 
 
 class LoadInterceptor(grpc.ServerInterceptor):

@@ -10,9 +10,9 @@ from pathlib import Path
 from starlette.applications import Starlette
 
 import waypost
-from waypost._client import loop_watchdog
+from waypost._serving import observer
 
-vars(loop_watchdog).update(MISSED_PINGS_MAX=1, PING_INTERVAL_S=1.0)
+vars(observer).update(BLOCKED_S=1.0)
 
 
 def block(flag: Path) -> None:

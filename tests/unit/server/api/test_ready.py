@@ -40,7 +40,7 @@ async def test_only_matching_instances_count(server: LocalServer) -> None:
 
 
 async def test_check_that_waits_for_itself_is_reported(server: LocalServer) -> None:
-    checks = (Check("web", kind="http", target="http://127.0.0.1:1/.waypost-ready"),)
+    checks = (Check("web", kind="http", target="http://127.0.0.1:1/api/v1/ready/orders"),)
     await server.registry.register(Instance("orders", "a", "127.0.0.1", 1), ttl_ms=0, checks=checks)
 
     await expect(server, "instance=a", "circular")

@@ -15,7 +15,7 @@
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
-from waypost.integrations._instrument.patches import TooOldError
+from waypost.integrations._patches import TooOldError
 
 if TYPE_CHECKING:
     from waypost.integrations._outbound.balancer import Balancer

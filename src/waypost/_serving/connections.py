@@ -1,0 +1,164 @@
+"""Estimates a program's requests in flight from the kernel's statistics of its TCP connections.
+
+Linux reports when each connection last sent and received data (sock_diag(7), as used by ``ss -i``),
+without privileges. A request is waiting if the client sent the last data. A response is streaming
+if data is queued for the client, or if the program sent data recently.
+
+The kernel cannot distinguish a response that pauses from an idle keep-alive connection, so a long
+pause counts as the end of the response. In all other unclear cases, a request counts as waiting.
+"""
+
+import socket
+import struct
+import sys
+from collections.abc import Iterator
+from math import inf
+from time import monotonic
+from typing import Final, NamedTuple
+
+from waypost._serving.messages import InFlight
+from waypost._serving.sockets import Listening
+
+PAUSE_S: Final = 4.0
+"""The longest pause of a stream. It covers the usual pauses of a language model."""
+FIRST_PAUSE_S: Final = 1.5
+"""The longest pause after a prompt response, which most likely was complete.
+
+It is the time for which an idle connection can delay a stop, and allows for one event per second.
+"""
+_PROMPT_MS: Final = 500
+"""A response is prompt if its last data followed the request within this time, as most do."""
+
+# The layouts and numbers are from linux/netlink.h, linux/inet_diag.h and linux/tcp.h.
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, _INET_DIAG_INFO = 4, 20, 0x301, 2
+_ESTABLISHED, _LISTEN = 1, 10
+_HEADER: Final = struct.Struct("=IH10x")
+_REQUEST: Final = struct.Struct("=IHH8xBBBxI2s46x")
+_SOCKET: Final = struct.Struct("=BB2x2s2x16s32xII4xI")
+_ATTRIBUTE: Final = struct.Struct("=HH")
+_TCP_INFO: Final = struct.Struct("=44xI4xII76xI12xII")
+
+
+class Connection(NamedTuple):
+    """The statistics of one socket. The times are in milliseconds before now."""
+
+    host: str
+    is_listener: bool
+    inode: int
+    unread: int
+    """The bytes that the program has not read, or the connections that it has not accepted."""
+    unsent: int
+    sent_ms: int
+    received_ms: int
+    acknowledged_ms: int
+    segments_sent: int
+    data_segments_received: int
+    data_segments_sent: int
+
+    @property
+    def may_be_streaming(self) -> bool:
+        is_prompt = self.received_ms - self.sent_ms < _PROMPT_MS
+        return self.sent_ms < (FIRST_PAUSE_S if is_prompt else PAUSE_S) * 1000
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the client appears to wait for a response."""
+        if self.unread:
+            return True
+        if not self.data_segments_received or not self.data_segments_sent:
+            return self.data_segments_received > 0
+        if self.sent_ms != self.received_ms:
+            return self.received_ms < self.sent_ms
+        # Both happened in one tick of the kernel's clock (up to 10 ms). The response came last if
+        # the client acknowledged it later. Also, the kernel sends one bare acknowledgment for the
+        # first request, and another for any request that has to wait.
+        bare_acknowledgments = self.segments_sent - self.data_segments_sent
+        return self.acknowledged_ms >= self.sent_ms and bare_acknowledgments > 1
+
+
+class Connections:
+    """Follows the connections of one server during its stop."""
+
+    def __init__(self) -> None:
+        self._waited_s: dict[int, float] = {}
+        """The last time at which each socket was seen waiting, when its response had not begun."""
+
+    def requests(
+        self, listening: Listening, *, waiting: bool = True, pauses: bool = True
+    ) -> list[InFlight] | None:
+        """Return the requests in flight, or None if the system hides them.
+
+        Args:
+            listening: The server's address.
+            waiting: Whether to include the requests that the server has read.
+            pauses: Whether to include the responses that may be pausing.
+        """
+        if (sockets := _sockets_at(listening, 1 << _ESTABLISHED | 1 << _LISTEN)) is None:
+            return None
+        requests, now_s = list[InFlight](), monotonic()
+        for each in sockets:
+            if each.is_listener:
+                requests += [InFlight(inf)] * each.unread
+            elif waiting and each.is_waiting:
+                self._waited_s[each.inode] = now_s
+                # The time of the last received data would make a long upload look new.
+                requests.append(InFlight(each.sent_ms / 1000))
+            elif each.unsent or (pauses and each.may_be_streaming):
+                stream_s = now_s - self._waited_s.get(each.inode, -inf)
+                requests.append(InFlight(each.received_ms / 1000, stream_s))
+        return requests
+
+
+def is_closed(listening: Listening) -> bool:
+    """Return True if it is known that no TCP socket listens on a port."""
+    return _sockets_at(listening, 1 << _LISTEN) == []
+
+
+def _sockets_at(listening: Listening, states: int) -> list[Connection] | None:
+    host, port, families = listening.host, listening.port, (socket.AF_INET, socket.AF_INET6)
+    try:
+        sockets = [each for family in families for each in _read(family, port, states)]
+    except (OSError, struct.error):
+        return None
+    # Other programs may listen on the same port at other addresses.
+    if any(each.is_listener and each.host == host for each in sockets):
+        return [each for each in sockets if each.host == host]
+    return sockets
+
+
+def _read(family: int, port: int, states: int) -> Iterator[Connection]:
+    if sys.platform != "linux":
+        raise OSError("sock_diag needs Linux")
+    request = _REQUEST.pack(
+        *(_REQUEST.size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, family, socket.IPPROTO_TCP),
+        *(1 << _INET_DIAG_INFO - 1, states, port.to_bytes(2)),
+    )
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(request)
+        while True:
+            for kind, body in _split(kernel.recv(65536), _HEADER):
+                if kind != _SOCK_DIAG_BY_FAMILY:  # The last message contains an error number, or 0.
+                    if any(body[:4]):
+                        raise OSError("sock_diag is not supported")
+                    return
+                _, state, local_port, address, unread, unsent, inode = _SOCKET.unpack_from(body)
+                if int.from_bytes(local_port) != port:
+                    continue
+                info = dict(_split(body[_SOCKET.size :], _ATTRIBUTE)).get(_INET_DIAG_INFO, b"")
+                yield Connection(
+                    socket.inet_ntop(family, address[:4] if family == socket.AF_INET else address),
+                    state == _LISTEN,
+                    inode,
+                    unread,
+                    unsent,
+                    *_TCP_INFO.unpack_from(info),
+                )
+
+
+def _split(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the body of each netlink message or attribute in ``data``."""
+    start = 0
+    while start < len(data):
+        length, kind = header.unpack_from(data, start)
+        yield kind, data[start + header.size : start + length]
+        start += (length + 3) & ~3

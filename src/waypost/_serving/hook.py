@@ -1,0 +1,82 @@
+"""A hook gives an application a service name, and holds the counts of its requests.
+
+A hook is either *in code*, where it belongs to one application, or *automatic*. A server's patch
+adds an automatic hook for the name of ``waypost run`` or ``waypost.instrument``.
+"""
+
+import gc
+from collections.abc import Callable, Iterator
+from types import CellType, FunctionType
+from typing import Any, Final, cast
+
+from waypost._client import consumer_name
+from waypost._client.os_threads import refuse_eventlet
+from waypost._protocol.concealed import reveal
+from waypost._protocol.static_instances import is_static
+from waypost._serving.load_meter import LoadMeter
+from waypost._serving.settings import Settings, given, read_variables
+from waypost._serving.target_check import HookedService
+from waypost.model import split_lane, validate_service
+
+_OBJECTS_MAX: Final = 5_000
+"""How many objects to search for hooks. That takes milliseconds, and covers dozens of layers."""
+
+
+class Hook:
+    """The name, the settings and the meter of one application.
+
+    Attributes:
+        name: The name under which the application is registered, which includes its lane.
+        on_served: A function that is called when a patched server starts the application.
+    """
+
+    def __init__(self, name: str, options: Any, *, is_in_code: bool = True) -> None:
+        """Read the environment. Raise ``Invalid`` for a malformed name or readiness port."""
+        refuse_eventlet()
+        validate_service(name)
+        self.settings = Settings(name, given(options), read_variables())
+        self.name, _ = self.settings.name_in_lane, self.settings.ready_port
+        self.is_in_code, self.meter = is_in_code, LoadMeter()
+        self.on_served: Callable[[], object] = lambda: None
+        self._target = self.new_target()  # It applies until a server starts.
+        self.meter.lane = split_lane(self._target.service)[1]
+        consumer_name.served.append(self._target.service)
+
+    def new_target(self) -> HookedService:
+        """Return the record by which one server of the application rejects misdirected calls."""
+        setting = self.settings.get
+        target = HookedService(validate_service(self.name), setting("host"), setting("port"))
+        is_listed = is_static(reveal(setting("registry", "")))
+        target.is_registered = setting("registers", True) and not is_listed
+        return target
+
+
+def hooks_in(app: object) -> list[Hook]:
+    """Return the hooks of an application and of those that it wraps, outermost first.
+
+    Middleware has no standard attribute for the application that it calls, so this function follows
+    every reference from one callable to another. It runs no code of the application.
+    """
+    objects, seen = [app], {id(app)}
+    for each in objects:
+        for other in _referents(each) if len(objects) < _OBJECTS_MAX else ():
+            if id(other) not in seen:
+                seen.add(id(other))
+                objects.append(other)
+    return [cast("Hook", each) for each in objects if issubclass(type(each), Hook)]
+
+
+def _referents(value: Any) -> Iterator[object]:
+    # A lazy proxy would run code for ``isinstance``.
+    kind = cast("type[object]", type(value))
+    if issubclass(kind, Hook):
+        return
+    if kind is FunctionType:
+        others = [*(value.__closure__ or ()), *map(value.__globals__.get, value.__code__.co_names)]
+    else:
+        others = [*gc.get_referents(value), *getattr(kind, "_waypost_hooks", ())]
+    for other in others:
+        other_kind = cast("type[object]", type(other))
+        is_app = callable(other) and not issubclass(other_kind, type)
+        if is_app or issubclass(other_kind, dict | tuple | CellType | Hook):
+            yield other

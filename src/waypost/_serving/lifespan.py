@@ -1,0 +1,67 @@
+"""Follows the lifespan events of an ASGI application, for a server that has no better sign."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+_Started = Callable[[], object]
+_Stopping = Callable[[], Awaitable[None]]
+
+
+def follow_lifespan(app: Any, started: _Started, stopping: _Stopping) -> Any:
+    """Wrap an application, so that ``started`` runs after its startup.
+
+    ``stopping`` runs before the application shuts down, or when its startup has failed.
+    """
+
+    def call(scope: Any, receive: Any, send: Any) -> Any:
+        if scope["type"] == "lifespan":
+            return _follow(app, started, stopping, scope, receive, send)
+        return app(scope, receive, send)
+
+    return call
+
+
+async def _follow(
+    app: Any, started: _Started, stopping: _Stopping, scope: Any, receive: Any, send: Any
+) -> None:
+    """Forward lifespan events to the application.
+
+    If the application does not support lifespan events (Django, for example), acknowledge the
+    events on its behalf.
+    """
+    seen: list[str] = []
+
+    async def receive_noted() -> Any:
+        message = await receive()
+        seen.append(message["type"])
+        if message["type"] == "lifespan.shutdown":
+            await stopping()
+        return message
+
+    async def send_noted(message: Any) -> None:
+        if not message["type"].startswith("lifespan."):
+            raise NotImplementedError("The application sent an HTTP response to a lifespan event.")
+        if message["type"] == "lifespan.startup.complete":
+            started()
+        elif message["type"] == "lifespan.startup.failed":
+            await stopping()
+        seen.append(message["type"])
+        await send(message)
+
+    try:
+        await app(scope, receive_noted, send_noted)
+    except Exception as error:
+        # Starlette builds its middleware before it reads an event, so an error there would look
+        # like a lack of lifespan support.
+        lacks_middleware = getattr(scope.get("app"), "middleware_stack", True) is None
+        if lacks_middleware or (seen and not isinstance(error, NotImplementedError)):
+            if "lifespan.startup.complete" not in seen:
+                await stopping()
+            raise
+    for step in ("lifespan.startup", "lifespan.shutdown"):
+        if f"{step}.failed" in seen:
+            return
+        if step not in seen:
+            await receive_noted()
+        if f"{step}.complete" not in seen:
+            await send_noted({"type": f"{step}.complete"})

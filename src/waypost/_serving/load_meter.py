@@ -1,0 +1,259 @@
+"""Measures the requests of one process, for its load reports and its traffic reports.
+
+A request counts as load until its response body ends, and a body that breaks is a failure. A
+streamed response is timed only until its first chunk, because the length of a stream depends on the
+request and on the client rather than on the instance.
+
+For the load, a rejection counts as a failure, and a client error is not counted, so that neither
+makes the instance appear fast. The failure of a marked request is not counted either, because a
+lane may have caused it.
+
+Traffic reports count a request as a Python consumer counts an attempt. The latency ends with the
+response headers. A caller that leaves before them has given up, which is a failure, and a caller
+that leaves after them needs no more of the body.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Callable
+from math import log1p
+from time import monotonic_ns
+from typing import Final, Literal
+
+from waypost._client.application import never_raises, report_fault
+from waypost._client.variables import TRAFFIC_VARIABLE, is_on
+from waypost._protocol.counter_lock import counter_lock
+from waypost._protocol.statuses import CANCELED, FAILURES
+from waypost._protocol.tally import OVERDUE, AttemptKey, Tally, bucket_for
+from waypost._protocol.traffic import OVERDUE_S, bucket_of
+from waypost._serving.messages import InFlight
+from waypost._serving.request_kinds import RequestKind
+from waypost.model import LoadReport
+
+NOTICEABLE_NS: Final = 10_000_000
+"""The latency above which a hook checks whether the caller is still connected.
+
+No caller gives up on a faster request, and the check would be a large part of its cost.
+"""
+BATCH_SIZE: Final = 256
+"""The number of latencies that are sorted into buckets together, which takes about 50 µs.
+
+Between two requests, the server displaces that code from the CPU's caches, so sorting each latency
+at once would cost several times as much.
+"""
+_FAULTS: Final = FAILURES - {CANCELED}
+"""The statuses that count against the load weight, which an impatient caller must not lower."""
+
+_Phase = Literal["open", "streaming", "unweighed", "ended"]
+
+
+def _key(kind: RequestKind, status: str, bucket: int) -> AttemptKey:
+    return "", "", "", kind == "marked", status, bucket
+
+
+class LoadMeter:
+    """The counters that the requests of one process update from any thread, with ``counter_lock``.
+
+    Attributes:
+        tally: The counts for the traffic reports, or None if the process reports no traffic. The
+            owner of the instance adds its name, id and version.
+        running: The requests that have not ended, except for WebSockets.
+        on_request: A function that is called once, when the next request begins.
+    """
+
+    def __init__(self) -> None:
+        self.tally = Tally() if is_on(TRAFFIC_VARIABLE) else None
+        self.running: set[MeasuredRequest] = set()
+        self.on_request: Callable[[], object] | None = None
+        self.lane = ""
+        """The lane of the instance, which also marks the requests that have no mark."""
+        self.completed = self.failed = self.open = self.streams = 0
+        self.open_ns = 0
+        """The sum of all request end times minus the sum of all request start times."""
+        self._reported = 0, 0
+        self.latencies_ns: list[int] = []
+        """The successful calls that are not in the tally yet."""
+
+    @never_raises
+    def count_successes(self) -> None:
+        """Move the latencies of the successful calls to the tally."""
+        with counter_lock:  # Requests append without the lock, so the list must stay in place.
+            latencies_ns = self.latencies_ns[:]
+            del self.latencies_ns[: len(latencies_ns)]
+        for bucket, count in Counter(map(bucket_of, latencies_ns)).items():
+            self.count("call", "", bucket, count)
+
+    def count(self, kind: RequestKind, status: str, bucket: int, count: int = 1) -> None:
+        """Add requests to the next traffic report."""
+        if self.tally is not None:
+            self.tally.count(_key(kind, status, bucket), count)
+
+    def take_counts(self) -> dict[AttemptKey, int]:
+        """Return the requests since the previous call, for a traffic report."""
+        if self.tally is None:
+            return {}
+        self.count_successes()
+        self.tally.count_open_streams(now_ns := monotonic_ns())
+        for request in self.running.copy():
+            request.count_if_overdue(now_ns)
+        return self.tally.take_attempts()
+
+    def in_flight(self) -> list[InFlight]:
+        now_ns = monotonic_ns()
+        return [
+            InFlight(
+                (now_ns - each.began_ns) / 1e9, each.streams_ns and (now_ns - each.streams_ns) / 1e9
+            )
+            for each in self.running.copy()
+        ]
+
+    def take(self) -> LoadReport | None:
+        """Return the load since the previous report, or None if the process was idle."""
+        if not (self.open or self.streams) and self._reported == (self.completed, self.failed):
+            return None
+        now_ns = monotonic_ns()
+        with counter_lock:
+            as_if_ended = self.open * now_ns
+            open_ns, self.open_ns = self.open_ns + as_if_ended, -as_if_ended
+            completed, failed = self.completed - self._reported[0], self.failed - self._reported[1]
+            self._reported = self.completed, self.failed
+        # A stream may be a subscription that is idle for hours. The logarithm steers calls to
+        # instances with fewer streams, but never cuts off an instance that has many.
+        load, open_s = self.open + log1p(self.streams), max(0, open_ns) / 1e9
+        return LoadReport("", "", completed, failed, open_s, load, os.getpid())
+
+
+class MeasuredRequest:
+    """One request in a ``LoadMeter``, from the creation of this object until ``end``.
+
+    A successful request makes as few calls as possible, because they are most of a hook's cost.
+
+    Attributes:
+        streams_ns: The time at which the response began to stream, if it has.
+        has_response: Whether ``respond`` has been called.
+        phase: How the request counts as load. "unweighed" is an open request that adds no load.
+    """
+
+    __slots__ = (
+        "_is_overdue",
+        "_kind",
+        "_latency_ns",
+        "_meter",
+        "_status",
+        "_stream_key",
+        "_tally",
+        "began_ns",
+        "has_response",
+        "phase",
+        "streams_ns",
+    )
+
+    def __init__(self, meter: LoadMeter, kind: RequestKind, is_load: bool = True) -> None:
+        """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
+        self._meter = meter
+        self._kind: RequestKind = kind
+        self._status = CANCELED
+        self._latency_ns: int | None = None
+        self._stream_key: AttemptKey | None = None
+        self.has_response = self._is_overdue = False
+        self.streams_ns: int | None = None
+        self.began_ns = now_ns = monotonic_ns()
+        self._tally = None if kind == "probe" else meter.tally
+        meter.running.add(self)
+        self.phase: _Phase = "open" if is_load else "unweighed"
+        if is_load:
+            with counter_lock:
+                meter.open += 1
+                meter.open_ns -= now_ns
+        if (notify := meter.on_request) is not None:
+            meter.on_request = None
+            notify()
+
+    def respond(self, status: str, is_timed: bool = True) -> int:
+        """Record the response, and return the time since the request began, in nanoseconds.
+
+        ``status`` is one of ``STATUSES``, or "" for a success. A later call only replaces it.
+        """
+        self._status = status
+        elapsed_ns = monotonic_ns() - self.began_ns
+        if not self.has_response:
+            self.has_response = True
+            if is_timed:
+                self._latency_ns = elapsed_ns
+            if self.phase == "unweighed":
+                self._open_stream()
+        return elapsed_ns
+
+    def note_chunk(self) -> None:
+        """Record that a chunk of the body is ready, and that more may follow."""
+        if self.phase == "open":
+            self.phase = "streaming"
+            with counter_lock:
+                self._meter.streams += 1
+            self._stop_clock(self._status)
+            self._open_stream()
+
+    def note_upgrade(self) -> None:
+        """Record that the request has become a WebSocket, for which a stop does not wait."""
+        self.note_chunk()
+        self._meter.running.discard(self)
+
+    @never_raises
+    def _open_stream(self) -> None:
+        self.streams_ns = now_ns = monotonic_ns()
+        if self._tally is not None and not self._status:
+            self._stream_key = key = self._key("")
+            self._tally.open_stream(self, key, now_ns)
+
+    def _key(self, status: str) -> AttemptKey:
+        return _key(self._kind, status, bucket_for(status, self._latency_ns))
+
+    def _stop_clock(self, status: str) -> None:
+        meter, now_ns = self._meter, monotonic_ns()
+        with counter_lock:
+            meter.open -= 1
+            meter.open_ns += now_ns
+            if not status:
+                meter.completed += 1
+            elif status in _FAULTS and self._kind != "marked":
+                meter.failed += 1
+
+    def end(self, failure: str = "") -> None:
+        """End the request with its response's status, or with one of ``STATUSES``.
+
+        Without either, the caller has given up. Only the first call has an effect.
+        """
+        phase, self.phase = self.phase, "ended"
+        meter, status = self._meter, failure or self._status
+        meter.running.discard(self)
+        if phase == "open":
+            self._stop_clock(status)
+        elif phase == "streaming":
+            with counter_lock:
+                meter.streams -= 1
+                meter.failed += failure in _FAULTS and self._kind != "marked"
+        elif phase == "ended":
+            return
+        if self._tally is None:
+            return
+        try:
+            if self._stream_key is not None:
+                key = self._key(status) if status else self._stream_key
+                self._tally.end_stream(self, key, monotonic_ns())
+                return
+            latency_ns = self._latency_ns
+            if not status and self._kind == "call" and latency_ns is not None:
+                meter.latencies_ns.append(latency_ns)
+                if len(meter.latencies_ns) >= BATCH_SIZE:
+                    meter.count_successes()
+                return
+            meter.count(self._kind, status, bucket_for(status, latency_ns))
+        except Exception:  # noqa: BLE001
+            report_fault("the traffic counts")
+
+    def count_if_overdue(self, now_ns: int) -> None:
+        """Count the request once if it has waited too long for its response."""
+        is_late = not self.has_response and now_ns - self.began_ns > OVERDUE_S * 1e9
+        if is_late and self._tally is not None and not self._is_overdue:
+            self._is_overdue = True
+            self._meter.count(self._kind, "", OVERDUE)

@@ -1,0 +1,360 @@
+"""ASGI and WSGI middleware that measures requests.
+
+The middleware also rejects calls that were meant for another service, and applies a request's lane
+to the application's calls.
+"""
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import cache
+from http import HTTPStatus
+from math import inf
+from typing import Any, cast
+
+from waypost._client.lanes import LaneScope, may_inherit_lane
+from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.call_target import MISDIRECTED, PROBE_HEADER, TARGET_HEADER
+from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_close, status_of_http
+from waypost._serving.departed_callers import has_left_asgi, has_left_wsgi
+from waypost._serving.hook import Hook
+from waypost._serving.load_meter import NOTICEABLE_NS, MeasuredRequest
+from waypost._serving.request_kinds import (
+    PROBE_AGENTS,
+    PROBE_PATHS,
+    RequestKind,
+    kind_of,
+)
+from waypost._serving.target_check import (
+    DISCARDED_BYTES_MAX,
+    rejected_target,
+    rejection_response,
+)
+
+_ASGI_TARGET_HEADER = TARGET_HEADER.encode()
+_ASGI_BAGGAGE_HEADER = BAGGAGE_HEADER.encode()
+_ASGI_HEADERS = frozenset(
+    (_ASGI_TARGET_HEADER, _ASGI_BAGGAGE_HEADER, b"user-agent", PROBE_HEADER.encode())
+)
+_ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
+_CHUNK_BYTES = 1 << 16
+"""The size of the chunks in which a rejected body is read, which bounds memory use."""
+_ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
+
+
+def is_callable_with(app: Any, *arguments: str) -> bool:
+    """Return False if the signature of ``app`` rules out that number of positional arguments."""
+    try:
+        # A decorator may change the signature, as Werkzeug's Request.application does.
+        inspect.signature(app, follow_wrapped=False).bind(*arguments)
+    except ValueError:  # A compiled function may have no signature.
+        return True
+    except TypeError:
+        return False
+    return True
+
+
+class AppWrapper:
+    """The base class of middleware that the user's code can use in place of the application."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+
+    def __getattr__(self, name: str) -> Any:
+        """Forward attributes to the application, so that ``@app.get`` and ``app.state`` work."""
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._app, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("_"):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._app, name, value)
+
+    def _picklable_app(self) -> Any:
+        """Return the application, renamed if it is a function whose name a wrapper has taken.
+
+        Pickle finds a function by its name, which ``app = registered(app, ...)`` gives away.
+        """
+        if inspect.isfunction(app := self._app):
+            name = app.__qualname__
+            holder = getattr(sys.modules.get(app.__module__), name, None)
+            while isinstance(holder, AppWrapper):
+                holder, name = holder._app, f"{name}._app"
+            if holder is app:
+                self._app.__qualname__ = name
+        return self._app
+
+
+class _MeasuredApp(AppWrapper):
+    def __init__(self, app: Any, hook: Hook) -> None:
+        super().__init__(app)
+        self._hook, self._service, self._meter = hook, hook.name, hook.meter
+
+
+class MeasuredWsgi(_MeasuredApp):
+    def __call__(
+        self, environ: dict[str, Any], start_response: Callable[..., Any]
+    ) -> Iterable[bytes]:
+        path = environ.get("PATH_INFO", "")
+        if (targets := environ.get(_wsgi_key(TARGET_HEADER))) and (
+            target := rejected_target(self._service, targets, environ.get("SERVER_PORT"))
+        ):
+            return _reject_wsgi(target, environ, start_response)
+        lane = lane_in(environ.get("HTTP_BAGGAGE")) or self._meter.lane
+        kind = kind_of(path, lambda name: environ.get(_wsgi_key(name)), lane)
+        response = _MeasuredResponse(MeasuredRequest(self._meter, kind), environ, start_response)
+        if not (lane or may_inherit_lane()):
+            return response.run(self._app)
+        with (scope := LaneScope(lane)):
+            body = response.run(self._app)
+        return _ScopedResponse(response, scope) if body is response else body
+
+
+@cache
+def _wsgi_key(header: str) -> str:
+    return "HTTP_" + header.upper().replace("-", "_")
+
+
+def _reject_wsgi(
+    target: str, environ: dict[str, Any], start_response: Callable[..., Any]
+) -> list[bytes]:
+    # A read beyond the end of the body may block, unless the server promises otherwise.
+    length = environ.get("CONTENT_LENGTH") or ""
+    left = int(length) if length.isdecimal() else inf if environ.get("wsgi.input_terminated") else 0
+    left = min(left, DISCARDED_BYTES_MAX)
+    while left and (chunk := environ["wsgi.input"].read(min(left, _CHUNK_BYTES))):
+        left -= len(chunk)
+    status = HTTPStatus(MISDIRECTED)
+    headers, body = rejection_response(target)
+    start_response(f"{status.value} {status.phrase}", headers)
+    # A WSGI server may send a body even for HEAD, which would corrupt the next response.
+    return [] if environ.get("REQUEST_METHOD") == "HEAD" else [body]
+
+
+def _is_file(body: object, environ: dict[str, Any]) -> bool:
+    """Return True if a WSGI body may be the result of ``wsgi.file_wrapper``."""
+    wrapper = environ.get("wsgi.file_wrapper")
+    # uWSGI's wrapper is a function that returns the file itself.
+    return isinstance(body, wrapper) if isinstance(wrapper, type) else hasattr(body, "read")
+
+
+class _MeasuredResponse:
+    """A WSGI response, which ends its request when its body is exhausted, breaks or is closed."""
+
+    def __init__(
+        self, request: MeasuredRequest, environ: dict[str, Any], start_response: Callable[..., Any]
+    ) -> None:
+        self._request, self._environ, self._start_response = request, environ, start_response
+        self._status = EXCEPTION  # The server fails a response that has no status.
+        self._body: Iterable[bytes] = ()
+
+    def run(self, app: Any) -> Iterable[bytes]:
+        """Call the application, and return the body for the server."""
+        # A WebSocket takes over the connection, so its handshake bypasses ``start_response``.
+        if is_websocket := self._environ.get("HTTP_UPGRADE", "").lower() == "websocket":
+            self._request.respond("", is_timed=False)
+            self._request.note_upgrade()
+        try:
+            body: Iterable[bytes] = app(self._environ, self._start)
+        except BaseException as error:
+            # With these exceptions, Flask-Sock prevents an HTTP response after a normal close.
+            is_closed = is_websocket and isinstance(error, ConnectionError | StopIteration)
+            self._request.end("" if is_closed else EXCEPTION)
+            raise
+        if type(body) in (list, tuple) or _is_file(body, self._environ):
+            # Servers recognize these bodies, to set Content-Length or to use sendfile.
+            self._note_headers()
+            self._request.end()
+            return body
+        self._body = body
+        return self
+
+    def _start(self, status: str, *more: Any, **named: Any) -> Any:
+        write = self._start_response(status, *more, **named)
+        self._status = status_of_http(int(status[:3]))
+        if self._request.has_response:
+            self._request.respond(self._status)
+
+        def write_measured(chunk: bytes) -> Any:
+            self._note_headers()
+            self._request.note_chunk()
+            return write(chunk)
+
+        return write_measured
+
+    def _note_headers(self) -> None:
+        """Record the response. A server sends the headers only together with the first chunk."""
+        request = self._request
+        if request.has_response:
+            return
+        if request.respond(self._status) > NOTICEABLE_NS and has_left_wsgi(self._environ):
+            request.respond(CANCELED)
+
+    def __iter__(self) -> Iterator[bytes]:
+        try:
+            for chunk in self._body:
+                self._note_headers()
+                self._request.note_chunk()
+                yield chunk
+            self._note_headers()
+        except GeneratorExit:  # The client needs no more of the body.
+            raise
+        except BaseException:  # Gunicorn ends a worker that hangs with SystemExit.
+            self._request.end(EXCEPTION)
+            raise
+        finally:
+            self._request.end()
+
+    def close(self) -> None:
+        self._note_headers()  # A server need not read the body of a response to HEAD.
+        self._request.end()
+        if close := getattr(self._body, "close", None):
+            close()
+
+
+class _ScopedResponse:
+    """A WSGI response whose body is produced and closed in the lane of its request."""
+
+    def __init__(self, response: _MeasuredResponse, scope: LaneScope) -> None:
+        self._response, self._scope = response, scope
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._scope.iterate(self._response)
+
+    def close(self) -> None:
+        with self._scope:
+            self._response.close()
+
+
+async def _in_lane(lane: str, request: Awaitable[None]) -> None:
+    with LaneScope(lane):
+        await request
+
+
+async def _respond(send: Any, kind: str, status: int, headers: Any, text: bytes) -> None:
+    raw = [(name.encode(), value.encode()) for name, value in headers]
+    await send({"type": f"{kind}.response.start", "status": status, "headers": raw})
+    await send({"type": f"{kind}.response.body", "body": text})
+
+
+def _rejected_asgi_target(service: str, targets: bytes, scope: Any) -> str:
+    _, port = scope.get("server") or ("", None)
+    return rejected_target(service, targets.decode("latin-1"), port)
+
+
+async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None:
+    left = DISCARDED_BYTES_MAX
+    while left > 0 and (message := await receive()).get("more_body"):
+        left -= len(message.get("body", b""))
+    if scope["type"] == "http":
+        await _respond(send, "http", MISDIRECTED, *rejection_response(target))
+    elif "websocket.http.response" in (scope.get("extensions") or ()):
+        await _respond(send, "websocket.http", MISDIRECTED, *rejection_response(target))
+    else:  # The server responds with 403, which the client does not retry.
+        await send({"type": "websocket.close"})
+
+
+class MeasuredAsgi(_MeasuredApp):
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        await self.handle(scope, receive, send)
+
+    def handle(self, scope: Any, receive: Any, send: Any) -> Awaitable[None]:
+        """Do the work of calling this object, without the cost of one more coroutine."""
+        # This is ``kind_of`` in a single pass, because the fastest servers use ASGI.
+        targets = baggage = b""
+        kind: RequestKind = "probe" if scope.get("path") in PROBE_PATHS else "call"
+        for name, value in scope.get("headers", ()):
+            if name not in _ASGI_HEADERS:
+                continue
+            if name == b"user-agent":
+                if value.startswith(_ASGI_PROBE_AGENTS):
+                    kind = "probe"
+            elif name == _ASGI_TARGET_HEADER:
+                targets = value
+            elif name == _ASGI_BAGGAGE_HEADER:
+                baggage += b"," + value
+            else:
+                kind = "probe"
+        lane = (lane_in(baggage.decode("latin-1")) if baggage else "") or self._meter.lane
+        if lane and kind == "call":
+            kind = "marked"
+        if targets and (target := _rejected_asgi_target(self._service, targets, scope)):
+            return _reject_asgi(target, scope, receive, send)
+        if scope["type"] != "http":
+            if scope["type"] == "websocket":
+                return _in_lane(lane, self._websocket(scope, receive, send, kind))
+            return cast("Awaitable[None]", self._app(scope, receive, send))
+        request = self._request(scope, receive, send, kind)
+        return _in_lane(lane, request) if lane or may_inherit_lane() else request
+
+    async def _request(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
+        request = MeasuredRequest(self._meter, kind)
+
+        async def receive_measured() -> Any:
+            message = await receive()
+            if message["type"] == "http.disconnect":
+                request.end()
+            return message
+
+        async def send_measured(message: Any) -> None:
+            if is_start := message["type"] == "http.response.start":
+                code = message["status"]
+                elapsed_ns = request.respond("" if code == 200 else status_of_http(code))
+                if elapsed_ns > NOTICEABLE_NS and has_left_asgi(send):
+                    request.respond(CANCELED)
+            elif message.get("more_body"):
+                request.note_chunk()
+            elif message["type"] in _ASGI_BODY_TYPES:
+                request.end()
+            try:
+                await send(message)
+            except OSError:  # The client has disconnected.
+                request.end(CANCELED if is_start else "")
+                raise
+
+        try:
+            await self._app(scope, receive_measured, send_measured)
+        except BaseException as error:
+            # Some servers cancel the task when the client disconnects.
+            from asyncio import CancelledError  # A WSGI worker does not need asyncio.
+
+            request.end("" if isinstance(error, CancelledError) else EXCEPTION)
+            raise
+        if request.phase != "ended":  # The body is incomplete.
+            request.end(RESET)
+
+    async def _websocket(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
+        request = MeasuredRequest(self._meter, kind, is_load=False)
+
+        async def receive_measured() -> Any:
+            message = await receive()
+            if message["type"] == "websocket.disconnect":
+                request.end()
+            return message
+
+        async def send_measured(message: Any) -> None:
+            if message["type"] == "websocket.accept":
+                request.respond("")
+                request.note_upgrade()
+            elif message["type"] == "websocket.http.response.start":
+                request.respond(status_of_http(message["status"]))
+            elif message["type"] == "websocket.close":
+                if not request.has_response:
+                    request.respond("403")
+                request.end(status_of_close(message.get("code") or 1000))
+            try:
+                await send(message)
+            except OSError:  # The client has disconnected.
+                request.end()
+                raise
+
+        try:
+            await self._app(scope, receive_measured, send_measured)
+            request.end("" if request.has_response else RESET)
+        except Exception:
+            request.end(EXCEPTION)
+            raise
+        finally:
+            request.end()

@@ -1,0 +1,379 @@
+"""Combines the messages of a program's observers into one server, in the owner's process.
+
+If the program has several servers, the one on the chosen port wins, then one with a hook in code,
+and then the one that began to start first. All workers with its address form the server, which can
+serve requests as long as one of them can.
+"""
+
+import asyncio
+import hmac
+import socket
+from contextlib import suppress
+from math import inf
+from time import monotonic
+from typing import Final, cast
+
+import msgspec
+
+from waypost._balance.load_weights import REPORT_S
+from waypost._client.application import SafeLogger
+from waypost._client.check import Check
+from waypost._client.core import ClientCore
+from waypost._client.forks import close_in_children
+from waypost._client.registration import Registration
+from waypost._client.registry import TTL_DEFAULT_S
+from waypost._protocol import wire
+from waypost._protocol.concealed import conceal, reveal
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._serving.channel import foreign_peer
+from waypost._serving.connections import Connections
+from waypost._serving.lifecycle import Server
+from waypost._serving.messages import InFlight, Poll, Report, State, decode_observation, encode
+from waypost._serving.processes import cpu_time, is_descendant
+from waypost._serving.settings import BLOCKED_S, Settings
+from waypost._serving.sockets import Listening, preferred
+from waypost.model import LoadReport
+
+log = SafeLogger("waypost.integrations")
+
+SETTLE_S: Final = 1.0
+"""How long a worker without requests must live to count as working, which excludes a crash loop."""
+REPLACEMENT_S: Final = 5.0
+"""How long a server may have no working worker, so that it can replace all of them.
+
+An application that loads slowly gets twice the time that its first worker needed instead.
+"""
+_POLLS_PER_LEASE: Final = 4
+"""A freeze shows at the third poll after it, which must be within one lease."""
+_RESPONSE_S: Final = 0.25
+"""How long a stop waits for a worker's report. A worker that takes longer is busy."""
+_LINE_BYTES_MAX: Final = 16 << 20
+"""The size of a message, which allows for a list of 100,000 requests in flight."""
+UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with --port or port=."
+
+
+class Worker(asyncio.Protocol):
+    """The connection to one observer."""
+
+    state: State
+
+    def __init__(self, server: "ObservedServer", secret: str) -> None:
+        self._server, self._secret = server, secret
+        self._buffer = b""
+        self._is_authenticated = self._is_foreign = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._silent_s, self._cpu_time = 0.0, -1.0
+        self.is_settled = self.is_frozen = False
+        self.requests: list[InFlight] | None = None
+        self.has_responded = asyncio.Event()
+        self.has_responded.set()
+
+    @property
+    def ports(self) -> set[int]:
+        return {each.port for each in self.state.addresses if each.port}
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        close_in_children(connection := transport.get_extra_info("socket"))
+        # A worker has another user if its server gives up root, as with 'gunicorn --user'.
+        self._is_foreign = (pid := foreign_peer(connection)) is not None
+        if pid is not None and not is_descendant(pid):
+            self.transport.abort()
+        else:
+            self._server.connections.add(self)
+            self._timer = asyncio.get_running_loop().call_later(BLOCKED_S, self.transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        *lines, self._buffer = (self._buffer + data).split(b"\n")
+        if not self._is_authenticated:
+            if not lines or not hmac.compare_digest(lines.pop(0), reveal(self._secret).encode()):
+                self.transport.abort()
+                return
+            self._is_authenticated = True
+            self._cancel_timer()
+        if len(self._buffer) > _LINE_BYTES_MAX:
+            self.transport.abort()
+        try:
+            for message in map(decode_observation, lines):
+                if isinstance(message, State):
+                    self._take_state(message)
+                elif isinstance(message, Report):
+                    self._take_report(message)
+                else:
+                    self.poll()
+        except msgspec.MsgspecError as error:
+            log.warning(
+                "Cannot read the message of a hook (%s). Install the same version of Waypost for "
+                "the command and for its program.",
+                error,
+            )
+            self.transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._cancel_timer()
+        self.has_responded.set()
+        self._server.connections.discard(self)
+        if self in self._server.workers:
+            self._server.workers.remove(self)
+            self._server.update()
+
+    def poll(self) -> None:
+        self._cancel_timer()
+        if not self.transport.is_closing():
+            self.has_responded.clear()
+            self.transport.write(encode(self._server.poll_for(self)))
+
+    def poll_later(self, delay_s: float) -> None:
+        self._cancel_timer()
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self.poll)
+
+    def check(self, interval_s: float) -> None:
+        """Poll the worker, or find out why it has not responded since the previous check."""
+        if self.has_responded.is_set():
+            self.poll()
+            return
+        # A long computation in C keeps the observer's thread from running.
+        before, self._cpu_time = self._cpu_time, cpu_time(self.state.pid)
+        self._silent_s += interval_s
+        self.is_frozen = self._cpu_time == before or self._silent_s > BLOCKED_S
+        self._server.update()
+
+    def _take_state(self, state: State) -> None:
+        for values in state.settings.options, state.settings.variables:
+            # Another user must not make this process read a file, or send its token elsewhere.
+            if (registry := conceal(values.pop("registry", None))) and not self._is_foreign:
+                values["registry"] = registry
+        if checks := state.settings.options.get("checks"):
+            state.settings.options["checks"] = msgspec.convert(checks, list[Check])
+        self.state = state
+        if self not in self._server.workers:
+            self._server.workers.append(self)
+        if state.phase != "starting":
+            asyncio.get_running_loop().call_later(SETTLE_S, self._settle)
+        self._server.update()
+
+    def _take_report(self, report: Report) -> None:
+        self.requests, self._silent_s, self._cpu_time = report.requests, 0.0, -1.0
+        self.has_responded.set()
+        if self.is_frozen:
+            self.is_frozen = False
+            self._server.update()
+        if report.load is not None and report.load.completed:
+            self._settle()
+        self._server.forward(self, report)
+
+    def _settle(self) -> None:
+        if not (self.is_settled or self.transport.is_closing()):
+            self.is_settled = True
+            self._server.update()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+class ObservedServer(Server):
+    """A server whose workers have observers.
+
+    Attributes:
+        workers: The observers that have sent their state, oldest first.
+        selected: The workers that form the registered server.
+    """
+
+    def __init__(self, settings: Settings, listener: socket.socket, secret: str) -> None:
+        super().__init__(settings)
+        self.why_waiting = "no worker has loaded the application. See the log of the server."
+        self.connections: set[Worker] = set()
+        self.workers: list[Worker] = []
+        self.selected: list[Worker] = []
+        self._own_settings, self._listener, self._secret = settings, listener, secret
+        self._stated: Listening | None = None
+        """The latest address that a selected worker has stated."""
+        self._reports_to: tuple[ClientCore, Registration] | None = None
+        self._began_s, self._replacement_s = monotonic(), REPLACEMENT_S
+        self._replacement: asyncio.TimerHandle | None = None
+        self._is_down = self._is_stopping = False
+        self._sockets, self._load_interval_s = Connections(), REPORT_S
+        close_in_children(listener)
+
+    async def watch(self) -> None:
+        loop = asyncio.get_running_loop()
+        channel = await loop.create_server(lambda: Worker(self, self._secret), sock=self._listener)
+        try:
+            while True:
+                ttl_s = min(self.settings.get("ttl") or inf, TTL_DEFAULT_S)
+                await asyncio.sleep(interval_s := ttl_s / _POLLS_PER_LEASE)
+                for worker in self.selected:
+                    worker.check(interval_s)
+        finally:
+            self._is_stopping = True
+            channel.close()
+            for worker in self.connections:
+                worker.transport.abort()
+
+    # The server's state
+
+    def update(self) -> None:
+        """Derive the attributes from the state of the workers."""
+        if self._is_stopping:  # The address and the health no longer matter.
+            self.selected = self._workers_of(self.listening) if self.listening else []
+            return
+        stated = self._choose_server()
+        if (listening := self._locate(stated)) is not None:
+            if self.listening is None:
+                self._replacement_s = max(REPLACEMENT_S, 2 * (monotonic() - self._began_s))
+            self.listening = listening
+        before, self.selected = self.selected, self._workers_of(listening) if listening else []
+        for worker in set(self.selected) - set(before):
+            worker.poll()
+        self.library = self.selected[-1].state.library if self.selected else ""
+        self._update_health(listening is not None)
+        self.changed.set()
+
+    def _choose_server(self) -> Listening | None:
+        """Return the address of the best observed server, if any, and apply its settings."""
+
+        def port_for(worker: Worker) -> int | None:
+            return cast(
+                "int | None", self._own_settings.get("port", worker.state.settings.get("port"))
+            )
+
+        def rank(worker: Worker) -> tuple[bool, ...]:
+            return (
+                port_for(worker) not in worker.ports,
+                PLACEHOLDER_PORT in worker.ports,
+                not worker.state.is_in_code,
+                self._stated not in worker.state.addresses,
+                not worker.ports & first_ports,
+            )
+
+        first_ports = next((each.ports for each in self.workers if each.ports), set[int]())
+        if not (serving := self.in_phase("serving")):
+            if self._stated is None and (imported := self.in_phase("imported")):
+                self.settings = self._own_settings.with_hook(imported[-1].state.settings)
+            return None
+        best = min(serving, key=rank)
+        if not (best.state.is_in_code or port_for(best) in best.ports or self._is_down):
+            # Another server must not take the name while the right one starts or is replaced.
+            if self._stated is None and best.ports and not best.ports & first_ports:
+                return None
+            if self._stated and not any(self._stated in each.state.addresses for each in serving):
+                return None
+        self._stated = stated = preferred(best.state.addresses, port_for(best))
+        newest = [each for each in serving if stated in each.state.addresses][-1]
+        self.settings = self._own_settings.with_hook(newest.state.settings)
+        return stated
+
+    def _locate(self, stated: Listening | None) -> Listening | None:
+        """Return the address at which the server now accepts requests, if it does."""
+        if stated is not None and not self.settings.get("port", stated.port):
+            self.why_waiting = UNIX_ONLY
+            return None
+        return stated
+
+    def in_phase(self, phase: str) -> list[Worker]:
+        return [each for each in self.workers if each.state.phase == phase]
+
+    def _workers_of(self, listening: Listening) -> list[Worker]:
+        serving = self.in_phase("serving")
+        return (
+            [each for each in serving if listening in each.state.addresses]
+            or [each for each in serving if not each.ports]  # They are behind the program's proxy.
+            or self.in_phase("imported")
+        )
+
+    def _update_health(self, is_listening: bool) -> None:
+        workers = self.selected
+        if is_listening and (not workers or any(each.is_settled for each in workers)):
+            if self._replacement is not None:
+                self._replacement.cancel()
+            self._replacement, self._is_down = None, False
+        elif self._replacement is None and self.listening is not None:
+            loop = asyncio.get_running_loop()
+            self._replacement = loop.call_later(self._replacement_s, self._note_down)
+        reasons = [each.state.why_unable for each in workers if not each.is_frozen]
+        self.is_frozen = bool(workers) and not reasons
+        why = "the server does not accept requests" if self._is_down else min(reasons, default="")
+        if why and why != self.why_unable:
+            log.error("Marking %s as critical, because %s.", self.settings.name, why)
+        self.why_unable = why
+
+    def _note_down(self) -> None:
+        self._is_down = True
+        self.update()
+
+    # Reports
+
+    def report_to(self, core: ClientCore, registration: Registration) -> None:
+        self._reports_to = core, registration
+        if core.traffic is not None:
+            core.traffic.source = "provider"
+        for worker in self.selected:
+            worker.poll()
+
+    def poll_for(self, worker: Worker) -> Poll:
+        if self._reports_to is None or worker not in self.selected:
+            return Poll(None, is_stopping=self._is_stopping)
+        core, registration = self._reports_to
+        instance, is_certain = registration.instance, core.namespace.is_certain(self.settings.name)
+        return Poll((instance.service, instance.host, instance.port), is_certain, self._is_stopping)
+
+    def forward(self, worker: Worker, report: Report) -> None:
+        """Send a worker's report to the registry, and poll again when that wants the next one."""
+        if self._reports_to is None or worker not in self.selected:
+            return
+        traffic, instance = self._reports_to[0].traffic, self._reports_to[1].instance
+        if traffic is not None and report.counts:
+            version = self._own_settings.with_hook(worker.state.settings).get("version", "")
+            for key, count in report.counts:
+                traffic.tally.count((instance.service, instance.id, version, *key[3:]), count)
+            traffic.schedule()
+        if report.load is not None:
+            self._send_load(report.load)
+            worker.poll_later(self._load_interval_s)
+
+    def _send_load(self, load: LoadReport) -> None:
+        def set_pace(response: "asyncio.Future[bytes]") -> None:
+            if not response.cancelled() and response.exception() is None:
+                self._load_interval_s = wire.decode_number(response.result()) / 1000
+
+        if self._reports_to is not None:
+            core, registration = self._reports_to
+            instance = registration.instance
+            if (connection := core.channel.connection) is not None and not connection.is_silent:
+                load = msgspec.structs.replace(load, service=instance.service, id=instance.id)
+                connection.start_request(wire.LOAD, wire.encode(load)).add_done_callback(set_pace)
+
+    # Stopping
+
+    async def requests(self) -> list[InFlight] | None:
+        assert self.listening is not None
+        await self._poll_all()
+        workers = [each for each in self.selected if self.listening in each.state.addresses]
+        if not workers:
+            return self._sockets.requests(self.listening)
+        if all(each.is_frozen for each in workers):
+            return []
+        requests: list[InFlight] = []
+        for each in workers:
+            if each.has_responded.is_set() and each.requests is not None:
+                requests += each.requests
+            elif not each.is_frozen:
+                requests.append(InFlight(inf))
+        # A server with busy workers queues requests, which its hook does not see yet.
+        is_busy = any(each.stream_s is None for each in requests)
+        unseen = self._sockets.requests(self.listening, waiting=is_busy, pauses=False)
+        return requests + (unseen or [])
+
+    async def stop(self) -> None:
+        await self._poll_all()
+
+    async def _poll_all(self) -> None:
+        self._is_stopping = True
+        for worker in self.selected:
+            if worker.has_responded.is_set():
+                worker.poll()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_RESPONSE_S):
+                for worker in self.selected:
+                    await worker.has_responded.wait()

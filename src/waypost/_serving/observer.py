@@ -1,0 +1,262 @@
+"""Tells the owner of an instance about one server in this process.
+
+An observer has one thread, which sleeps until the owner polls it. If no ancestor process owns
+the instance, the observer also finds an owner among the workers, and delays SIGTERM for the drain.
+"""
+
+import atexit
+import os
+import socket
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from waypost._client.application import SafeLogger
+from waypost._client.forks import after_fork, close_in_children
+from waypost._client.os_threads import Flag, OsLock, start_thread
+from waypost._serving.channel import ChannelAddress, connect, parent_owners
+from waypost._serving.hook import Hook
+from waypost._serving.messages import Active, Phase, Poll, Report, State, decode_poll, encode
+from waypost._serving.settings import BLOCKED_S, LOOK_S, STARTING, WARN_S, service_of
+from waypost._serving.sockets import Listening, preferred
+from waypost._serving.stop_signal import StopSignal
+from waypost.model import split_lane
+
+if TYPE_CHECKING:
+    from waypost._serving.owner import Ownership
+
+log = SafeLogger("waypost.integrations")
+
+
+CallSoon = Callable[[Callable[[], object]], object]
+"""Schedules a function on the server's event loop, from any thread."""
+
+
+class Link:
+    """A connection to an owner, on which any thread may send."""
+
+    def __init__(self, owner: ChannelAddress) -> None:
+        """Connect, or raise ``OSError``."""
+        self._socket, self._lock, self._pid = connect(owner), OsLock(), os.getpid()
+        close_in_children(self._socket)
+
+    def send(self, message: State | Report | Active) -> None:
+        if self._pid == os.getpid():
+            with suppress(OSError), self._lock:  # The reading thread notices a lost owner.
+                self._socket.sendall(encode(message), getattr(socket, "MSG_NOSIGNAL", 0))
+
+    def polls(self) -> Iterator[Poll]:
+        """Yield the owner's polls until either side ends the connection."""
+        rest = b""
+        with suppress(OSError):
+            while data := self._socket.recv(4096):
+                *lines, rest = (rest + data).split(b"\n")
+                yield from map(decode_poll, lines)
+
+    def end(self) -> None:
+        """Make the owner close the connection, after it has read all messages."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
+
+    def close(self) -> None:
+        with suppress(OSError), self._lock:
+            self._socket.close()
+
+
+class Observer:
+    """Observes one server for one hook, from the beginning of its start until ``close``.
+
+    Attributes:
+        hold_signal: A function that intercepts the stop signal. It runs again after each poll,
+            because a program may replace the handler.
+    """
+
+    def __init__(
+        self,
+        hook: Hook,
+        library: str,
+        addresses: Iterable[Listening] = (),
+        phase: Phase = "starting",
+    ) -> None:
+        """Begin to observe. ``addresses`` are those that the server is configured with."""
+        self.hook, self._target = hook, hook.new_target()
+        self._state = State(
+            os.getpid(), hook.settings, phase, library, tuple(addresses), hook.is_in_code
+        )
+        self._parent = parent_owners.get(service_of(hook.name))
+        self.hold_signal: Callable[[], object] = (
+            (lambda: None) if self._parent else stop_signal.hold
+        )
+        self._link: Link | None = None
+        self._ownership: Ownership | None = None
+        self._lock, self._started = OsLock(), Flag()
+        self._is_leaving = False
+        self._call_soon: CallSoon | None = None
+        self._pinged_s: float | None = None
+        self._target.note_start()
+        if self._parent is None:
+            # An import on our thread could coincide with a fork, and never finish in the child.
+            from waypost._serving.owner import Ownership as OwnershipClass
+
+            self._join = OwnershipClass.join
+        elif not self._connect(self._parent):
+            log.warning(
+                "The hook of %s cannot reach the process that registers it, so its requests are "
+                "not reported. Run both as one user, and in one network namespace.",
+                hook.name,
+            )
+        observers.append(self)
+        atexit.register(self.close)
+        start_thread(self._run, f"waypost {hook.name}", keeps_hub=True)
+
+    def serve(
+        self,
+        addresses: Iterable[Listening],
+        call_soon: CallSoon | None = None,
+        protocol: str = "http",
+    ) -> None:
+        """Report that the application has loaded, and that the server accepts requests."""
+        self.hold_signal()
+        self._call_soon = call_soon
+        self._state.addresses = tuple(each._replace(protocol=protocol) for each in addresses)
+        self._target.socket = preferred(self._state.addresses, self.hook.settings.get("port"))
+        self._state.phase = "serving"
+        self._send(self._state)
+        self._started.set()
+
+    def describe(self, tags: Iterable[str], meta: dict[str, str]) -> None:
+        """Add the server's own tags and metadata to the user's. Call this before ``serve``."""
+        self._state.settings = self.hook.settings._replace(own_tags=tuple(tags), own_meta=meta)
+
+    def serve_when(self, condition: Callable[[], object], serve: Callable[[], object]) -> None:
+        """Call ``serve`` on another thread, if a server has no event for the end of its start."""
+
+        def wait() -> None:
+            while not self._started.wait(LOOK_S):
+                if condition():
+                    serve()
+
+        start_thread(wait, "waypost start")
+
+    def set_unable(self, why: str) -> None:
+        """Report why this worker cannot serve requests, or pass "" once it can again."""
+        if why != self._state.why_unable:
+            self._state.why_unable = why
+            self._send(self._state)
+
+    def leave(self, *, drain: bool) -> None:
+        """Block until the instance is drained, deregistered or taken over by another worker.
+
+        Pass ``drain=True`` only if the server keeps serving during this call. If an ancestor owns
+        the instance, the call has no effect.
+        """
+        with self._lock:
+            self._is_leaving = True
+        self._started.set()
+        if self._ownership is not None:
+            self._ownership.leave(self, drain=drain)
+
+    def close(self) -> None:
+        """Send the last report, and end the observation."""
+        if self._state.pid != os.getpid() or self not in observers:
+            return
+        atexit.unregister(self.close)
+        self._target.note_stop()
+        if self._state.phase == "serving":
+            self._send(self._take_report())
+        self.leave(drain=False)
+        with suppress(ValueError):  # Another thread may be closing the observer too.
+            observers.remove(self)
+        if (link := self._link) is not None:
+            link.end()
+
+    def _run(self) -> None:
+        if self._parent is not None:
+            self._respond()
+            return
+        if not self._started.wait(WARN_S):
+            why = STARTING.format(self._state.library)
+            log.warning("%s is not registered yet, because %s", self.hook.name, why)
+        self._started.wait()
+        with self._lock:
+            if self._is_leaving or self._target.socket is None or stop_signal.is_stopping():
+                return
+            ownership = self._ownership = self._join(self, self.hook.settings, self._target.socket)
+        while not ownership.has_ended.is_set and self in observers:
+            if (owner := ownership.find_owner()) is not None and self._connect(owner):
+                self._respond()
+            ownership.has_ended.wait(LOOK_S)
+
+    def _connect(self, owner: ChannelAddress) -> bool:
+        try:
+            self._link = Link(owner)
+        except OSError:
+            return False
+        self._send(self._state)
+        return True
+
+    def _send(self, message: State | Report | Active) -> None:
+        if (link := self._link) is not None:
+            link.send(message)
+
+    def _respond(self) -> None:
+        """Respond to the polls of one owner."""
+        if (link := self._link) is None:
+            return
+        try:
+            for poll in link.polls():
+                self.hold_signal()
+                self._ping_loop()
+                link.send(self._report_for(poll))
+        finally:
+            link.close()
+
+    def _report_for(self, poll: Poll) -> Report:
+        meter, report = self.hook.meter, Report()
+        if poll.instance is not None:
+            service, host, port = poll.instance
+            meter.lane = split_lane(service)[1]
+            self._target.note_address(host, port)
+            if poll.is_name_certain:
+                self._target.note_full_name(self.hook.name, service)
+            report = self._take_report()
+            if report.load is None:  # The owner's next check finds a request that this misses.
+                meter.on_request = partial(self._send, Active())
+        if poll.is_stopping:
+            report.requests = meter.in_flight()
+        return report
+
+    def _take_report(self) -> Report:
+        return Report(self.hook.meter.take(), list(self.hook.meter.take_counts().items()))
+
+    def _ping_loop(self) -> None:
+        """Report an event loop that is blocked, which this thread's responses would hide."""
+
+        def respond() -> None:
+            self._pinged_s = None
+            self.set_unable("")
+
+        if (pinged_s := self._pinged_s) is not None:
+            if monotonic() > pinged_s + BLOCKED_S:
+                self.set_unable("the provider's event loop is blocked")
+        elif self._call_soon is not None:
+            self._pinged_s = monotonic()
+            try:
+                self._call_soon(respond)
+            except RuntimeError:  # The loop has been closed.
+                start_thread(self.close, "waypost stop")
+
+
+def leave_all(some: Iterable[Observer], *, drain: bool) -> None:
+    """Make observers leave concurrently, and block until all of them have left."""
+    steps = [partial(each.leave, drain=drain) for each in some]
+    for has_ended in [start_thread(step, "waypost drain") for step in steps]:
+        has_ended.wait()
+
+
+observers: Final[list[Observer]] = []
+"""The observers of this process that are not closed, oldest first."""
+stop_signal: Final = StopSignal(lambda: leave_all(observers.copy(), drain=True))
+after_fork(observers.clear)

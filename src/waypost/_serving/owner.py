@@ -1,0 +1,198 @@
+"""Runs the lifecycle inside a server that was started without ``waypost run``.
+
+The workers of a server choose one owner with file locks (see ``workers``). A stopping worker cannot
+know whether the whole server is shutting down or only that worker is being replaced. The worker
+therefore waits briefly. If other workers are still serving after the wait, one of them takes over
+the instance. Otherwise, the owner drains it.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from time import monotonic
+from typing import Final
+from zlib import crc32
+
+from waypost._client.forks import after_fork
+from waypost._client.os_threads import Flag, OsLock
+from waypost._client.thread import ClientLoop, has_closed, open_client
+from waypost._protocol.concealed import conceal, reveal
+from waypost._serving.channel import ChannelAddress, listen
+from waypost._serving.lifecycle import RESPONSE_TIMEOUT_S, Ending, Events, Lifecycle
+from waypost._serving.observed import ObservedServer
+from waypost._serving.settings import DRAIN_S, LINGER_S, LOOK_S, Settings
+from waypost._serving.sockets import Listening, own_listener
+from waypost._serving.workers import SharedInstance, SoleWorker, join_workers, supervisor_id
+from waypost.errors import Unavailable
+
+SIGNALS_APART_S: Final = 0.5
+"""Workers that stop within this time of each other are assumed to be shutting down together.
+
+A server signals all of its workers in quick succession, so half a second is enough.
+"""
+_STOP_STEPS: Final = 5
+"""The number of times for which a stop may wait for an unreachable registry."""
+
+
+class Owner(Events):
+    """A lifecycle on the client thread, which records its instance for the other workers."""
+
+    def __init__(self, client_loop: ClientLoop, settings: Settings, workers: SoleWorker) -> None:
+        self._client_loop, self._workers, self._pid = client_loop, workers, os.getpid()
+        listener, self.address = listen()
+        self.server = ObservedServer(settings, listener, self.address.secret)
+        self._lifecycle = Lifecycle(self.server, self)
+        self._has_updated, self._has_ended = Flag(), Flag()
+        self._shared = workers.read() or SharedInstance()
+        self._has_predecessor = bool(self._shared.id)
+        if self._has_predecessor:
+            self._lifecycle.predecessor = self._shared.id, self._shared.incarnation
+            if self._shared.version_checksum == crc32(settings.get("version", "").encode()):
+                self._lifecycle.verdict = self._shared.state
+        self._shared.channel = self.address.address, reveal(self.address.secret)
+        self._shared.supervisor = supervisor_id()
+        workers.note(self._shared)
+        self._task = asyncio.create_task(self._run())
+
+    @staticmethod
+    def start(settings: Settings, workers: SoleWorker) -> "Owner":
+        return open_client(lambda client_loop: Owner(client_loop, settings, workers))
+
+    async def _run(self) -> None:
+        try:
+            await self._lifecycle.run()
+        finally:
+            has_closed(self)
+            self._has_ended.set()
+
+    def updated(self) -> None:
+        if (registration := self._lifecycle.registration) is not None:
+            instance, shared = registration.instance, self._shared
+            shared.id, shared.incarnation = instance.id, instance.incarnation
+            shared.state = self._lifecycle.verdict
+            shared.version_checksum = crc32(instance.version.encode())
+            shared.registered_by = self._pid
+            self._workers.note(shared)
+        self._has_updated.set()
+
+    async def hand_over(self) -> None:
+        workers, ends_s = self._workers, monotonic() + 2 * RESPONSE_TIMEOUT_S
+        workers.resign()
+        while monotonic() < ends_s and workers.others_serve():
+            if (shared := workers.read()) is None or shared.registered_by != self._pid:
+                return
+            await asyncio.sleep(LOOK_S)
+
+    def stop(self, ending: Ending) -> None:
+        """Block until the lifecycle has ended."""
+        if self._has_predecessor:  # The instance must be ours before we can end it.
+            self._has_updated.wait(RESPONSE_TIMEOUT_S)
+        with suppress(Unavailable):  # The client thread has already stopped.
+            self._client_loop.soon(lambda: self._lifecycle.stop(ending))
+            self._has_ended.wait(_longest_stop_s(self.server.settings))
+
+    async def close(self) -> None:
+        """End the lifecycle, because the process exits."""
+        self._lifecycle.stop("leave")
+        await self._task
+
+
+class Ownership:
+    """The part that this process has in one instance. Its observers share the object."""
+
+    def __init__(self, settings: Settings, workers: SoleWorker) -> None:
+        self._settings, self._workers = settings, workers
+        self._members: set[object] = set()
+        self._owner: Owner | None = None
+        self._lock = OsLock()
+        self._may_own = True
+        self.has_ended = Flag()
+
+    @staticmethod
+    def join(member: object, settings: Settings, listening: Listening) -> "Ownership":
+        """Return the object for the address that a server advertises."""
+        name, (host, port) = settings.name_in_lane, settings.advertised(listening)
+        key = name, settings.get("registry"), host, port, settings.get("id")
+        with _lock:
+            if key not in _ownerships or not _ownerships[key]._members:
+                # Celery workers have no address that could tell them apart.
+                workers = SoleWorker()
+                if listening.protocol:
+                    is_proxied = "port" in settings.options and own_listener(port) is None
+                    registry = crc32(
+                        reveal(settings.get("registry", "")).rpartition("@")[2].encode()
+                    )
+                    workers = join_workers(name, (registry, *key[2:]), is_proxied=is_proxied)
+                _ownerships[key] = Ownership(settings, workers)
+            _ownerships[key]._members.add(member)
+            return _ownerships[key]
+
+    def find_owner(self) -> ChannelAddress | None:
+        """Return the owner's address, after making this process the owner if there is none."""
+        with self._lock:
+            if self._may_own and self._owner is None and self._workers.become_owner():
+                if self._members or self._workers.read() is not None:
+                    self._owner = Owner.start(self._settings, self._workers)
+                else:  # The previous owner has ended the instance.
+                    self._may_own = False
+            if self._may_own and (shared := self._workers.read()) is not None:
+                return ChannelAddress(shared.channel[0], conceal(shared.channel[1]))
+        return None
+
+    def leave(self, member: object, *, drain: bool) -> None:
+        """Remove an observer. After the last one, end the instance or hand it over."""
+        with _lock:
+            is_last = self._members == {member}
+            self._members.discard(member)
+        if is_last:
+            try:
+                self._end(drain=drain)
+            finally:
+                with self._lock:
+                    self._may_own = False
+                    self._workers.close()
+                self.has_ended.set()
+        elif not self._members:  # Another thread is ending the instance.
+            if not drain and self._owner is not None:
+                self._owner.stop("leave")
+            self.has_ended.wait(None if drain else RESPONSE_TIMEOUT_S)
+
+    def _end(self, *, drain: bool) -> None:
+        workers = self._workers
+        is_alone = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S * drain)
+        # The server may only be restarting this worker, as gunicorn does after max_requests.
+        is_replaced = not drain and workers.is_shared and supervisor_id() is not None
+        if not is_alone or is_replaced:
+            with self._lock:
+                self._may_own = False
+            if self._owner is not None:
+                self._owner.stop("disconnect")
+            return
+
+        def is_decided() -> bool:
+            self.find_owner()
+            return self._owner is not None or not self._may_own
+
+        if _comes_true(is_decided, _longest_stop_s(self._settings)) and self._owner is not None:
+            self._owner.stop("drain" if drain else "leave")
+            workers.note(None)
+
+
+def _longest_stop_s(settings: Settings) -> float:
+    drain_s: float = settings.get("drain", DRAIN_S) + settings.get("linger", LINGER_S)
+    return drain_s + _STOP_STEPS * RESPONSE_TIMEOUT_S
+
+
+def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:
+    ends_s = monotonic() + within_s
+    while not condition():
+        if monotonic() >= ends_s:
+            return False
+        Flag().wait(LOOK_S)
+    return True
+
+
+_lock: Final = OsLock()
+_ownerships: Final[dict[tuple[object, ...], Ownership]] = {}
+after_fork(_ownerships.clear)

@@ -1,0 +1,88 @@
+"""The HTTP port on which a platform reads the readiness of an instance.
+
+Anyone may connect, so the port responds to every path with one of a few fixed sentences, and limits
+the time, the size and the number of requests.
+"""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from waypost._client.forks import after_fork, close_in_children
+from waypost._protocol.readiness import REASONS
+from waypost._serving.sockets import open_ready_port
+
+_REQUEST_S: Final = 5.0
+"""The time for a request. A probe sends it at once."""
+_HEAD_BYTES_MAX: Final = 16_384
+"""The size of a request, which allows for the cookies of a browser."""
+_CONNECTIONS_MAX: Final = 64
+"""The oldest connection is closed above this number, so idle ones cannot keep a probe out."""
+
+Source = Callable[[], str]
+"""Returns the reason why an instance is not ready, or ""."""
+
+
+class ReadyPort:
+    """One port, which the instances of a process share. It is ready if all of them are."""
+
+    def __init__(self, listener: socket.socket) -> None:
+        self._port = listener.getsockname()[1]
+        self._sources: list[Source] = []
+        self._writers: list[asyncio.StreamWriter] = []
+        self._server = asyncio.create_task(
+            asyncio.start_server(self._respond, sock=listener, limit=_HEAD_BYTES_MAX)
+        )
+        close_in_children(listener)
+
+    @staticmethod
+    def open(port: int, source: Source, listener: socket.socket | None = None) -> "ReadyPort":
+        """Add an instance to a port, for which a socket may exist. Raises ``Invalid`` if in use."""
+        if port not in _open:
+            _open[port] = ReadyPort(listener or open_ready_port(port))
+        _open[port]._sources.append(source)
+        return _open[port]
+
+    async def close(self, source: Source) -> None:
+        """Remove an instance, and close the port after the last one."""
+        server = await self._server
+        self._sources.remove(source)
+        if not self._sources:
+            del _open[self._port]
+            server.close()
+            for writer in self._writers:
+                writer.close()
+
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._writers.append(writer)
+        for oldest in self._writers[:-_CONNECTIONS_MAX]:
+            oldest.close()
+        try:
+            with suppress(OSError, EOFError, asyncio.LimitOverrunError):
+                async with asyncio.timeout(_REQUEST_S):
+                    head = await reader.readuntil(b"\r\n\r\n")
+                writer.write(self._response(head.partition(b" ")[0]))
+        finally:
+            self._writers.remove(writer)
+            writer.close()
+
+    def _response(self, method: bytes) -> bytes:
+        # HAProxy's checks use OPTIONS by default.
+        if method not in (b"GET", b"HEAD", b"OPTIONS"):
+            status, text = "405 Method Not Allowed", "This port only reports readiness. Use GET."
+        elif text := " ".join(sorted({why for each in self._sources if (why := each())})):
+            status = "503 Service Unavailable"
+        else:
+            status, text = "200 OK", REASONS["ready"]
+        head = (
+            f"HTTP/1.1 {status}\r\nallow: GET, HEAD, OPTIONS\r\ncache-control: no-store\r\n"
+            f"connection: close\r\ncontent-type: text/plain\r\n"
+            f"content-length: {len(text) + 1}\r\n\r\n"
+        )
+        return (head if method == b"HEAD" else f"{head}{text}\n").encode()
+
+
+_open: Final[dict[int, ReadyPort]] = {}
+after_fork(_open.clear)

@@ -1,0 +1,151 @@
+"""The settings of an instance, from options and variables, and their defaults."""
+
+import os
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from waypost._client.lanes import name_in_lane
+from waypost._client.variables import (
+    HOST_VARIABLE,
+    LANE_VARIABLE,
+    NAMESPACE_VARIABLE,
+    READY_PORT_VARIABLE,
+    REGISTER_VARIABLE,
+    VERSION_VARIABLE,
+    ZONE_VARIABLE,
+    is_on,
+)
+from waypost._connection_files import ADDRESS_VARIABLE
+from waypost._protocol.concealed import conceal
+from waypost._serving.sockets import Listening
+from waypost.errors import Invalid
+from waypost.model import split_lane
+from waypost.model._limits import META_PAIRS_MAX
+
+DRAIN_S: Final = 25.0
+"""How long a stop waits for requests, which is most of the 30 s that Kubernetes allows."""
+STREAM_S: Final = 7.0
+"""How long a stop waits for a stream, which may never end. Docker allows a stop 10 s."""
+CONFIRM_S: Final = 5.0
+"""How long a stop waits for consumers to confirm the drain. Only one that hangs needs so long."""
+LINGER_S: Final = 0.5
+"""How long a server keeps serving after the drain, for the requests that are in transit."""
+WARN_S: Final = 10.0
+"""How long a server may take to start without a warning. Most need far less time."""
+LOOK_S: Final = 0.025
+"""How often to look for the end of a start or a handover, which the interval prolongs."""
+BLOCKED_S: Final = 60.0
+"""How long a worker or its event loop may be too busy to respond. Few requests take longer."""
+STARTING: Final = "{} has not finished starting. If that lasts, see its log."
+OTHER_PORTS_KEY: Final = "other_ports"
+"""The metadata key that lists a program's other ports, if the registered one was a guess."""
+
+_VARIABLES: Final = {
+    "host": HOST_VARIABLE,
+    "lane": LANE_VARIABLE,
+    "namespace": NAMESPACE_VARIABLE,
+    "ready_port": READY_PORT_VARIABLE,
+    "registry": ADDRESS_VARIABLE,
+    "version": VERSION_VARIABLE,
+    "zone": ZONE_VARIABLE,
+}
+_LIFECYCLE_KEYS: Final = ("drain", "linger", "namespace", "ready_port", "registers", "registry")
+"""The settings that are not arguments of ``Registry.register``."""
+
+
+def read_variables() -> dict[str, Any]:
+    """Return the settings in this process's environment, under the names of their options."""
+    values: dict[str, Any] = {key: os.environ.get(name) for key, name in _VARIABLES.items()}
+    values["registry"] = conceal(values["registry"])
+    return given(values) | ({} if is_on(REGISTER_VARIABLE) else {"registers": False})
+
+
+def given(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop the options without a value, as in ``version=os.environ.get("VERSION")``."""
+    return {key: value for key, value in options.items() if value not in (None, "")}
+
+
+def service_of(name: str) -> str:
+    """Return the part of a name by which a hook and its owner find each other."""
+    return split_lane(name)[0].lower()
+
+
+class Settings(NamedTuple):
+    """An option takes precedence over a variable. The keys are those of ``HookOptions``."""
+
+    name: str
+    options: dict[str, Any]
+    variables: dict[str, Any]
+    own_tags: tuple[str, ...] = ()
+    """The tags that the server adds, such as the queues of a Celery worker."""
+    own_meta: dict[str, str] | None = None
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self.options.get(key, self.variables.get(key, default))
+
+    def with_hook(self, hook: "Settings") -> "Settings":
+        """Add the settings of a hook, which replace all others except for the ports."""
+        options = self.options | hook.options | _only(self.options, "port", "ready_port")
+        # A program's own $WAYPOST may name a file that ends with one of its workers.
+        variables = self.variables | hook.variables | _only(self.variables, "registry")
+        name = hook.name if split_lane(hook.name)[1] else self.name
+        return hook._replace(name=name, options=options, variables=variables)
+
+    @property
+    def name_in_lane(self) -> str:
+        """The name to register under. Raises ``Invalid`` if it is malformed."""
+        has_lane = bool(split_lane(self.name)[1])
+        return name_in_lane(self.name, self.options.get("lane") if has_lane else self.get("lane"))
+
+    @property
+    def ready_port(self) -> int | None:
+        """The readiness port, if any. Raises ``Invalid`` if it cannot work."""
+        if (value := self.get("ready_port")) is None:
+            return None
+        if not (str(value).isdecimal() and 0 < int(value) < 65536) or int(value) == self.get(
+            "port"
+        ):
+            raise Invalid(
+                f"The readiness port cannot be {value!r}. Use a number from 1 to 65535 that is "
+                "not a port of the application.",
+                field="ready_port",
+            )
+        if any(f":{value}/" in f"{each.http}/" for each in self.get("checks", ())):
+            raise Invalid(
+                "A health check requests the readiness port, which waits for that check. Point "
+                "the check at the application's own path, such as /health.",
+                field="checks",
+            )
+        return int(value)
+
+    def advertised(self, listening: Listening) -> tuple[str | None, int]:
+        """Return the address for consumers. Without a host, the client chooses one."""
+        port = self.get("port", listening.port)
+        is_hidden = listening.is_private and port != listening.port  # It is behind a proxy.
+        return self.get("host", None if is_hidden else listening.host or None), port
+
+    def arguments(self, listening: Listening, other_ports: tuple[int, ...]) -> dict[str, Any]:
+        """Return the keyword arguments of ``Registry.register``."""
+        meta: dict[str, str] = {**(self.own_meta or {}), **self.get("meta", {})}
+        if listening.is_tls:
+            meta.setdefault("scheme", "https")
+        elif listening.protocol and "kind" not in meta and len(meta) < META_PAIRS_MAX:
+            # Unlike "scheme", this key does not rule out TLS, which a hook cannot always detect.
+            meta.setdefault("protocol", listening.protocol)
+        if other_ports and len(meta) < META_PAIRS_MAX:
+            meta[OTHER_PORTS_KEY] = ",".join(map(str, other_ports))
+        host, port = self.advertised(listening)
+        values = {"version": ""} | self.variables | self.options
+        values |= {
+            "service": self.name_in_lane,
+            "lane": "",
+            "host": host,
+            "port": port,
+            "meta": meta,
+        }
+        values["tags"] = [*self.get("tags", ()), *self.own_tags]
+        return {key: value for key, value in values.items() if key not in _LIFECYCLE_KEYS}
+
+
+def _only(values: dict[str, Any], *keys: str) -> dict[str, Any]:
+    return {key: values[key] for key in keys if key in values}

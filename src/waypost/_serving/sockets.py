@@ -1,0 +1,145 @@
+"""The addresses on which processes listen.
+
+On Linux, ``/proc/net/tcp`` lists the inode of each socket, and its process has a link to that inode
+in its ``fd`` directory (see proc(5)). Other systems use psutil.
+"""
+
+import contextlib
+import os
+import socket
+import struct
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from waypost._protocol.instance_address import EVERYWHERE
+from waypost._protocol.ip import is_loopback
+from waypost.errors import Invalid
+
+_PROC: Final = Path("/proc")
+_LOCAL, _STATE, _QUEUES, _INODE = 1, 3, 4, 9
+_TCP: Final = ("tcp", "tcp6")
+_UDP: Final = ("udp", "udp6")
+_LISTEN: Final = "0A"
+
+
+class Listening(NamedTuple):
+    """The address on which a server listens, which may differ from the one that consumers call."""
+
+    host: str
+    """The bound address, or "" if the socket listens on all addresses."""
+    port: int
+    """The bound port, or 0 for a Unix socket."""
+    is_tls: bool = False
+    protocol: str = ""
+    """The protocol, "http" or "grpc", if a hook knows it."""
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the socket is out of the reach of other machines."""
+        return not self.port or is_loopback(self.host)
+
+    @staticmethod
+    def at(name: Any, is_tls: bool = False) -> "Listening":
+        """Create a ``Listening`` from a socket address in the format of ``getsockname``."""
+        if isinstance(name, str | bytes | int) or not name[1]:
+            return Listening("", 0)
+        return Listening("" if name[0] in EVERYWHERE else name[0], int(name[1]), is_tls)
+
+
+def preferred(addresses: Iterable[Listening], port: int | None = None) -> Listening:
+    """Return the address with a port, or else the one that most consumers can reach."""
+
+    def rank(each: Listening) -> tuple[object, ...]:
+        return each.port != port, not each.port, each.is_private, ":" in each.host, each
+
+    return min(addresses, key=rank)
+
+
+def open_ready_port(port: int) -> socket.socket:
+    """Listen on all addresses, because a kubelet uses the pod's. Raise ``Invalid`` on failure."""
+    has_ipv6 = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
+    try:
+        return socket.create_server(("", port), family=family, dualstack_ipv6=has_ipv6)
+    except OSError as error:
+        raise Invalid(
+            f"Cannot open the readiness port {port} ({os.strerror(error.errno or 0).lower()}). "
+            "Give each instance on this machine a free port of its own.",
+            field="ready_port",
+        ) from None
+
+
+def listeners_of(pids: Iterable[int]) -> set[Listening]:
+    """Return the TCP addresses on which some processes listen."""
+    addresses: set[Listening] = set()
+    if sys.platform != "linux":
+        import psutil
+
+        for pid in pids:
+            with contextlib.suppress(psutil.Error):
+                for each in psutil.Process(pid).net_connections("tcp"):
+                    if each.status == psutil.CONN_LISTEN:
+                        addresses.add(Listening.at(each.laddr))
+        return addresses
+    files = {file for pid in pids for file in _open_files(_PROC / str(pid))}
+    for fields in _rows(_TCP, _PROC):
+        if fields[_STATE] == _LISTEN and f"socket:[{fields[_INODE]}]" in files:
+            digits, _, port = fields[_LOCAL].partition(":")
+            # The kernel prints an address as 32-bit numbers in the machine's byte order.
+            words = struct.iter_unpack("!I", bytes.fromhex(digits))
+            raw = b"".join(struct.pack("=I", *word) for word in words)
+            host = socket.inet_ntop(socket.AF_INET if len(raw) == 4 else socket.AF_INET6, raw)
+            addresses.add(Listening.at((host.removeprefix("::ffff:"), int(port, 16))))
+    return addresses
+
+
+def own_listener(port: int) -> Listening | None:
+    """Return the address at which this process listens on a port, if it does."""
+    addresses = [each for each in listeners_of([os.getpid()]) if each.port == port]
+    return preferred(addresses) if addresses else None
+
+
+def listening_process(port: int, proc: Path = _PROC) -> int | None:
+    """Return the Linux process that listens on a port, unless it belongs to another user."""
+    targets = {f"socket:[{fields[_INODE]}]" for fields in _listening(port, proc)}
+    for process in proc.iterdir() if targets else ():
+        if process.name.isdigit() and not targets.isdisjoint(_open_files(process)):
+            return int(process.name)
+    return None
+
+
+def count_waiting(port: int) -> int:
+    """Return the number of connections waiting in the accept queue of ``port``."""
+    return sum(int(fields[_QUEUES].rpartition(":")[2], 16) for fields in _listening(port, _PROC))
+
+
+def takes_datagrams(port: int) -> bool:
+    """Return True if a UDP socket is bound to ``port``."""
+    return bool(_sockets(port, _UDP, _PROC))
+
+
+def _listening(port: int, proc: Path) -> list[list[str]]:
+    return [fields for fields in _sockets(port, _TCP, proc) if fields[_STATE] == _LISTEN]
+
+
+def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
+    """Return the fields of each /proc/net row that describes a socket bound to ``port``."""
+    return [row for row in _rows(tables, proc) if int(row[_LOCAL].rpartition(":")[2], 16) == port]
+
+
+def _rows(tables: tuple[str, ...], proc: Path) -> list[list[str]]:
+    found: list[list[str]] = []
+    for table in tables:
+        with contextlib.suppress(OSError):
+            lines = (proc / "net" / table).read_text("ascii").splitlines()[1:]
+            found += [line.split() for line in lines]
+    return found
+
+
+def _open_files(process: Path) -> Iterator[str]:
+    with contextlib.suppress(OSError):  # Skip a process that has exited or belongs to another user.
+        for descriptor in (process / "fd").iterdir():
+            with contextlib.suppress(OSError):
+                yield str(descriptor.readlink())

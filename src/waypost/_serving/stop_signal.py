@@ -1,0 +1,176 @@
+"""Delays a server's handling of SIGTERM until its instance is drained.
+
+Servers stop accepting connections before they run the application's shutdown code, which is too
+late to drain. They receive the signal through ``signal.signal``, or through their event loop.
+
+On Windows, ``console_events`` delays Ctrl-C and Ctrl-Break instead.
+"""
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from types import FrameType
+from typing import Any
+
+from waypost._client.application import never_raises, own_threads
+from waypost._client.os_threads import Flag, has_greenlets, start_thread
+
+
+class StopSignal:
+    """Intercepts SIGTERM, runs ``drain`` on another thread, and then forwards the signal.
+
+    A second SIGTERM is forwarded immediately.
+
+    Attributes:
+        is_stopping: Returns True if the server has handled the signal before it was intercepted.
+        stop_server: Stops a server whose handler belongs to an event loop that does not reveal it.
+    """
+
+    def __init__(self, drain: Callable[[], None]) -> None:
+        self._drain = drain
+        self._has_begun = False
+        self._drained = Flag()
+        self._installed: object = None
+        self._pid = 0
+        self.is_stopping: Callable[[], bool] = lambda: False
+        self.stop_server: Callable[[], None] = partial(signal_main_thread, signal.SIGINT)
+
+    def prepare(self) -> None:
+        """Allow other threads to call ``hold``. This has an effect only on the main thread.
+
+        Only the main thread can replace a signal handler, so the others send it SIGURG. That signal
+        is safe to use, because it is ignored by default.
+        """
+        if hasattr(signal, "SIGURG") and is_main_thread():
+            import_module("ctypes")  # The handler needs it, and could interrupt its import.
+            signal.signal(signal.SIGURG, self._hold_now)
+
+    def hold(self) -> None:
+        """Install a handler that drains the instance before the server's handler runs."""
+        if sys.platform == "win32":
+            from waypost._serving.console_events import before_console_event
+
+            if self._installed is None:
+                self._installed = self._drain_and_wait
+                before_console_event(self._drain_and_wait)
+        elif is_main_thread():
+            self.prepare()
+            self._hold_now()
+        elif hasattr(signal, "SIGURG") and not self._is_held:
+            if signal.getsignal(signal.SIGURG) == self._hold_now:
+                signal_main_thread(signal.SIGURG)
+
+    @property
+    def _is_held(self) -> bool:
+        is_installed = signal.getsignal(signal.SIGTERM) == self._installed
+        return self._has_begun or (is_installed and self._pid == os.getpid())
+
+    def _hold_now(self, *_: object) -> None:
+        if self._is_held:
+            return
+        theirs = signal.getsignal(signal.SIGTERM)
+        name = getattr(theirs, "__name__", "")
+        owner = self._pid = os.getpid()
+        gevents = c_handler(signal.SIGTERM) if "gevent" in sys.modules else 0
+
+        def on_signal(number: int, frame: FrameType | None) -> None:
+            if not self._has_begun and os.getpid() == owner:
+                self._begin(partial(signal_main_thread, signal.SIGTERM))
+            elif callable(theirs):
+                theirs(number, frame)
+            else:
+                signal.signal(number, theirs)
+                if gevents:  # gevent.signal_handler installs its handler in C.
+                    set_c_handler(number, gevents)
+                signal.raise_signal(number)
+
+        if "sighandler" in name or "noop" in name:
+            # The server registered its SIGTERM handler with the event loop.
+            with suppress(RuntimeError):  # The loop may not be running yet.
+                loop = sys.modules["asyncio"].get_running_loop()
+                # Unlike asyncio, uvloop offers no way to get the server's handler.
+                handle = getattr(loop, "_signal_handlers", {}).get(signal.SIGTERM)
+                stop = partial(_run_soon, loop, handle._run) if handle else self.stop_server
+                loop.add_signal_handler(signal.SIGTERM, self._begin, stop)
+                self._installed = signal.getsignal(signal.SIGTERM)
+                loop.call_soon(self._drain_if_missed)  # The old handler may already be scheduled.
+        else:
+            signal.signal(signal.SIGTERM, on_signal)
+            self._installed = on_signal
+
+    def _drain_if_missed(self) -> None:
+        """Start the drain if the worker has handled SIGTERM before ``hold`` was called.
+
+        Such a worker keeps serving for up to a second, so the other workers would hand the instance
+        over to it instead of draining.
+        """
+        if self.is_stopping() and not self._has_begun:
+            self._begin(lambda: None)
+
+    def _drain_and_wait(self) -> None:
+        if not self._has_begun:
+            self._begin(lambda: None)
+        self._drained.wait()
+
+    def _begin(self, then: Callable[[], None]) -> None:
+        def drain(is_first: bool) -> None:
+            if is_first:
+                never_raises(self._drain)()
+            self._drained.set()
+            then()
+
+        is_first, self._has_begun = not self._has_begun, True
+        try:
+            start_thread(lambda: drain(is_first), "waypost drain")
+        except RuntimeError:  # The server must also stop if the process has too many threads.
+            drain(False)
+
+
+def _run_soon(loop: Any, callback: Callable[[], None]) -> None:
+    with suppress(RuntimeError):  # The loop has been closed during the drain.
+        loop.call_soon_threadsafe(callback)
+
+
+def c_handler(number: int) -> int:
+    """Return the address of the C function that handles a signal.
+
+    The ``signal`` module does not know the handlers that C code, such as uWSGI's, has installed.
+    """
+    import ctypes
+
+    get = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)
+    return int(get(("PyOS_getsig", ctypes.pythonapi))(number))
+
+
+def set_c_handler(number: int, address: int) -> None:
+    """Install a handler that ``c_handler`` has returned. Any thread may call this function."""
+    import ctypes
+
+    install = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t)
+    install(("PyOS_setsig", ctypes.pythonapi))(number, address)
+
+
+def is_main_thread() -> bool:
+    """Return True on the thread that can install signal handlers, in any of its greenlets."""
+    if threading.get_native_id() in own_threads:
+        return False
+    if has_greenlets():
+        return bool(sys.modules["gevent"].get_hub().main_hub)
+    return threading.current_thread() is threading.main_thread()
+
+
+def signal_main_thread(number: int) -> None:
+    """Send a signal directly to the main thread.
+
+    A signal sent to the whole process could be delivered to another thread, and would then not wake
+    the main thread.
+    """
+    if has_greenlets():  # Gevent replaces the id of the main thread with the id of a greenlet.
+        os.kill(os.getpid(), number)
+    else:
+        signal.pthread_kill(threading.main_thread().ident or 0, number)

@@ -1,0 +1,152 @@
+"""Decides whether a call that has reached this process was meant for another service.
+
+A hook rejects a call if its target (see ``call_target``) has another service's name and this
+server's address. A process can have hooks for several names, on one application or on several
+servers, so the other name is accepted if its hook may belong to the same server. It is also
+accepted if the process itself has registered that name at the port.
+
+A hook's name lacks the default namespace, which the process may know only once it has connected.
+Until then, the hook accepts its name in every namespace.
+"""
+
+from math import inf
+from socket import gethostname
+from time import monotonic
+from typing import Final
+from urllib.parse import unquote
+from weakref import WeakSet
+
+from waypost._protocol.call_target import REJECTED_HEADER
+from waypost._serving.sockets import Listening
+from waypost.errors import Invalid
+from waypost.model import namespace_of, qualified, split_lane, validate_service
+
+REJECTION: Final = "The call was meant for another service. Send it to another instance."
+DISCARDED_BYTES_MAX: Final = 64 << 20
+"""How much of a rejected call's body a hook reads before it responds.
+
+If a body is left unread, some servers reset the connection before the client sees the response. The
+limit exceeds the bodies that programs hold in memory, and bounds the work that a client can cause.
+"""
+
+
+class HookedService:
+    """The name and address of one hook in this process.
+
+    Attributes:
+        socket: The address that the server listens on, once it is known.
+        is_registered: False if only overrides and static lists lead to the server. They name
+            the service without a lane.
+    """
+
+    def __init__(self, service: str, host: str | None, port: int | None) -> None:
+        """Record a hook, with the host and port that the user has set, if any."""
+        self.service, self._host, self._port = service, host, port
+        self._full_name = ""
+        self.is_registered = True
+        self._started_s = self._stopped_s = inf
+        self.socket: Listening | None = None
+        _hooks.add(self)
+
+    def note_full_name(self, name: str, full_name: str) -> None:
+        """Record the full name of the hook, which the program calls ``name``."""
+        self._full_name = _full_names[name] = full_name
+
+    def note_address(self, host: str, port: int) -> None:
+        """Record the address at which the server is registered."""
+        self._host, self._port = host, port
+
+    def has_name(self, service: str) -> bool:
+        """Return True if a full name is this hook's, or may turn out to be."""
+        name = self._full_name or qualified(self.service, namespace_of(service))
+        return service == name or (not self.is_registered and service == split_lane(name)[0])
+
+    def note_start(self) -> None:
+        """Record that the hook has begun to register its server."""
+        if not self.is_running:
+            self._started_s, self._stopped_s = monotonic(), inf
+
+    def note_stop(self) -> None:
+        """Record that the hook's server is stopping."""
+        self._stopped_s = min(self._stopped_s, monotonic())
+
+    @property
+    def is_running(self) -> bool:
+        return self._started_s < self._stopped_s == inf
+
+    @property
+    def port(self) -> int | None:
+        """The port that the hook registers, or None if it is not known in this process."""
+        return self._port or (self.socket.port if self.socket else None)
+
+    def is_at(self, host: str, port: int) -> bool:
+        """Return True if a host leads to this server, given that the port does."""
+        if host == self._host:
+            return True
+        from waypost._client.host_names import is_ip_address
+        from waypost._client.own_host import may_be_local
+
+        if not is_ip_address(host):  # A lookup would block, so only recognize the machine's names.
+            names = "localhost", gethostname().lower().split(".")[0]
+            return host.lower().split(".")[0] in names
+        if self.socket is not None and self.socket.host and self.socket.port == port:
+            return host == self.socket.host
+        return may_be_local(host)
+
+    def may_share_server(self, other: "HookedService", port: int) -> bool:
+        """Return True if the other hook may serve a call for ``port`` that has reached this one."""
+        # A hook that never ran together with this one belongs to an unused or an earlier server.
+        have_overlapped = other._started_s < inf and other._stopped_s > self._started_s
+        return other.port in (None, port) and (have_overlapped or self._started_s == inf)
+
+
+_hooks: Final[WeakSet[HookedService]] = WeakSet()
+_full_names: Final[dict[str, str]] = {}
+"""The full name for the name of each hook, which lets most calls pass after one lookup."""
+
+
+def rejected_target(name: str, targets: str, local_port: object) -> str:
+    """Return the target of a call if the hook for ``name`` must reject it, or else "".
+
+    ``targets`` is the value of the header, and ``local_port`` is the port of the call's connection.
+    """
+    target = targets.rpartition(",")[2].strip()
+    quoted, _, address = target.partition("@")
+    if quoted == _full_names.get(name, name):
+        return ""
+    host, _, port_text = unquote(address).rpartition(":")
+    try:
+        service, own_service = validate_service(unquote(quoted)), validate_service(name)
+        port = int(port_text)
+    except (Invalid, ValueError):  # The header is not one of ours.
+        return ""
+    if not (target.isascii() and target.isprintable()):
+        return ""
+    hooks = tuple(_hooks)
+    own = [hook for hook in hooks if hook.service == own_service]
+    own = [hook for hook in own if hook.is_running] or own
+    own = [hook for hook in own if hook.port == port] or own
+    if any(hook.has_name(service) for hook in own):
+        return ""
+    others = [hook for hook in hooks if hook.has_name(service)]
+    is_own_port = str(port) == str(local_port) or any(hook.port == port for hook in own)
+    if not is_own_port or any(hook.may_share_server(o, port) for hook in own for o in others):
+        return ""
+    # Few workers ever get here, and the others do not import the client.
+    from waypost._client.desired_state import is_registered_here
+
+    if is_registered_here(service, port):
+        return ""
+    return target if any(hook.is_at(host.strip("[]"), port) for hook in own) else ""
+
+
+def rejection_response(target: str) -> tuple[list[tuple[str, str]], bytes]:
+    """Return the headers and the body of the response that rejects a call."""
+    body = f"{REJECTION}\n".encode()
+    headers = [
+        (REJECTED_HEADER, target),
+        ("cache-control", "no-store"),  # One client's header must not affect other clients.
+        ("content-type", "text/plain"),
+        ("content-length", str(len(body))),
+    ]
+    return headers, body

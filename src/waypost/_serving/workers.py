@@ -1,0 +1,190 @@
+"""Lets the workers of a server share one instance, coordinated through file locks.
+
+Processes that are served through the same port of a proxy count as workers of one server.
+
+Every serving worker holds a shared lock. One worker, the owner, also holds an exclusive lock, keeps
+the instance registered, and records it in the file. If the owner dies, the kernel releases its
+locks, and another worker takes over the same instance.
+"""
+
+import errno
+import hashlib
+import multiprocessing
+import os
+import socket
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from waypost._client.application import SafeLogger
+from waypost._client.forks import running_uwsgi
+from waypost._client.os_threads import OsLock
+from waypost._file_locks import ByteLock
+from waypost._protocol.readiness import ReadyState
+
+log = SafeLogger("waypost.integrations")
+
+_NOTE_BYTES: Final = 512
+"""The fixed size of the instance record in the lock file.
+
+The size is enough for the longest instance id, four numbers, a state and a channel.
+The bytes that are locked follow the record.
+"""
+
+
+class SharedInstance(msgspec.Struct, array_like=True):
+    id: str = ""
+    incarnation: int = 0
+    registered_by: int = 0
+    """The process id of the latest owner that has registered the instance."""
+    channel: tuple[str, str] = ("", "")
+    """The address and the secret with which observers connect to the owner."""
+    supervisor: int | None = None
+    """The ``supervisor_id`` of the owner."""
+    state: ReadyState = "unregistered"
+    """The latest readiness. A worker that takes over a ready instance does not poll again."""
+    version_checksum: int = 0
+    """The CRC-32 of the version to which ``state`` applies."""
+
+
+class SoleWorker:
+    """A process that does not share its instance with other workers."""
+
+    is_shared = False
+    instance: SharedInstance | None = None
+
+    def read(self) -> SharedInstance | None:
+        return self.instance
+
+    def note(self, instance: SharedInstance | None) -> None:
+        self.instance = instance
+
+    def become_owner(self) -> bool:
+        return True
+
+    def others_serve(self) -> bool:
+        """Mark this worker as no longer serving. Return True if another worker is still serving."""
+        return False
+
+    def resign(self) -> None:
+        return
+
+    def close(self) -> None:
+        return
+
+
+class SharingWorker(SoleWorker):
+    """One of several processes that serve the same address."""
+
+    is_shared = True
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._position = path, OsLock()
+        while not self._join():
+            self._close_file()
+
+    def _join(self) -> bool:
+        """Open and lock the file. Return False if its last user has deleted it in the meantime."""
+        self._file = _open_private(self._path)
+        self._serving = ByteLock(self._file, _NOTE_BYTES)
+        self._owner = ByteLock(self._file, _NOTE_BYTES + 1)
+        # Only a supervisor replaces workers. Any other record is that of a server that was killed.
+        before = self.read() if self._serving.try_exclusive() else None
+        if before and (before.supervisor is None or before.supervisor != supervisor_id()):
+            self.note(None)
+        self._serving.share()
+        return os.fstat(self._file).st_nlink > 0
+
+    def read(self) -> SharedInstance | None:
+        with suppress(msgspec.DecodeError), self._position:
+            os.lseek(self._file, 0, os.SEEK_SET)
+            return msgspec.json.decode(os.read(self._file, _NOTE_BYTES), type=SharedInstance)
+        return None
+
+    def note(self, instance: SharedInstance | None) -> None:
+        with self._position:
+            os.lseek(self._file, 0, os.SEEK_SET)
+            os.write(self._file, msgspec.json.encode(instance).ljust(_NOTE_BYTES))
+
+    def become_owner(self) -> bool:
+        return self._owner.try_exclusive()
+
+    def others_serve(self) -> bool:
+        is_alone = self._serving.try_exclusive()
+        self._serving.release()
+        return not is_alone
+
+    def resign(self) -> None:
+        self._owner.release()
+
+    def close(self) -> None:
+        is_last = self._serving.try_exclusive() and self.read() is None
+        if sys.platform == "win32":  # Windows deletes a file only if no process has it open.
+            self._close_file()
+            self._delete(is_last)
+        else:
+            self._delete(is_last and os.fstat(self._file).st_nlink == 1)
+            self._close_file()
+
+    def _delete(self, is_unused: bool) -> None:
+        if is_unused:
+            with suppress(OSError):  # The next server reuses a file that remains.
+                self._path.unlink()
+
+    def _close_file(self) -> None:
+        for lock in (self._serving, self._owner):
+            lock.release()  # Windows releases the locks of a closed file only after a delay.
+        os.close(self._file)
+
+
+def _open_private(path: Path) -> int:
+    if sys.platform == "win32":  # Each user has a separate temporary directory.
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_BINARY)
+    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    status = os.fstat(file)
+    if status.st_uid != os.geteuid() or status.st_nlink > 1:
+        os.close(file)
+        raise PermissionError(
+            errno.EACCES, "The file belongs to another user or has hard links", str(path)
+        )
+    return file
+
+
+def supervisor_id() -> int | None:
+    """Return a number that identifies this worker's server, or None outside a worker."""
+    if uwsgi := running_uwsgi():  # uWSGI may have no master, but its workers share their sockets.
+        return os.fstat(uwsgi.sockets[0]).st_ino
+    if parent := multiprocessing.parent_process():
+        return parent.pid
+    return os.getppid() if "gunicorn.arbiter" in sys.modules else None
+
+
+def join_workers(service: str, address: object, *, is_proxied: bool) -> SoleWorker:
+    """Return an object that coordinates this process with the server's other workers.
+
+    Workers share one instance if they have the same server, service and address. If the address is
+    that of a proxy, they need not have the same server.
+    """
+    supervisor = None if is_proxied else supervisor_id()
+    if supervisor is None and not is_proxied:
+        return SoleWorker()
+    user = None if sys.platform == "win32" else os.geteuid()
+    server = socket.gethostname(), user, supervisor, service, address
+    name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
+    try:
+        # Prefer /dev/shm, which is writable even if a container's root file system is read-only.
+        memory = "/dev/shm"
+        has_memory = sys.platform == "linux" and os.access(memory, os.W_OK)
+        return SharingWorker(Path(memory if has_memory else tempfile.gettempdir(), name))
+    except OSError as error:
+        log.warning(
+            "Each worker of %s will register separately, because the shared lock file is "
+            "unavailable: %s",
+            service,
+            error,
+        )
+        return SoleWorker()

@@ -1,0 +1,98 @@
+"""Patches a library when it is imported. A patch that fails never stops the program.
+
+The import hooks of wrapt are not used, because importing wrapt imports asyncio and ssl. That slows
+the start of every process, and gevent must patch ssl before it is imported.
+"""
+
+import os
+import sys
+from _thread import get_ident
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
+
+from waypost._client.variables import NO_PATCH_VARIABLE
+
+automatic: dict[str, dict[str, Any]] = {}
+"""The names for which a server's patch adds a hook, each with its options."""
+_patches: dict[str, dict[str, tuple[object, ...]]] = {}
+"""The arguments of each patch of each library."""
+
+
+class TooOldError(Exception):
+    """A patch needs a newer library. The message is the complete warning."""
+
+
+def install_on_import(library: str, patch: str, *arguments: object) -> None:
+    """Call ``install(module, *arguments)`` of the module ``patch`` once ``library`` is imported."""
+    disabled = os.environ.get(NO_PATCH_VARIABLE, "").lower().replace(",", " ").split()
+    if "all" in disabled or library_of(library) in disabled:
+        return
+    if not _patches:
+        sys.meta_path.insert(0, _Finder())
+    if patch not in _patches.setdefault(library, {}):
+        _patches[library][patch] = arguments
+        if (module := sys.modules.get(library)) is not None:
+            _install(library, patch, module)
+
+
+def library_of(module: str) -> str:
+    """Return the name by which a user switches off the patch of a module."""
+    return module.partition(".")[0]
+
+
+def warn(message: str) -> None:
+    """Log a warning. Most processes never do, so the logger is imported only now."""
+    from waypost._client.application import SafeLogger
+
+    SafeLogger("waypost.integrations").warning(message)
+
+
+def _install(library: str, patch: str, module: ModuleType) -> None:
+    try:
+        import_module(patch).install(module, *_patches[library][patch])
+    except TooOldError as error:
+        warn(str(error))
+    except Exception as error:  # noqa: BLE001
+        warn(
+            f"Waypost cannot instrument this version of {library} ({error}). Install a version "
+            f"that docs/reference/support.md lists, or set ${NO_PATCH_VARIABLE} to "
+            f"{library_of(library)}."
+        )
+
+
+class _Finder:
+    """Lets the other finders find a library, and wraps its loader."""
+
+    def __init__(self) -> None:
+        self._searches: set[tuple[int, str]] = set()
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        if name not in _patches or (search := (get_ident(), name)) in self._searches:
+            return None
+        self._searches.add(search)
+        try:
+            spec: Any = find_spec(name)
+        finally:
+            self._searches.discard(search)
+        if spec is not None and hasattr(spec.loader, "exec_module"):
+            spec.loader = _Loader(name, spec.loader)
+        return spec  # type: ignore[no-any-return]
+
+
+class _Loader:
+    def __init__(self, library: str, loader: Any) -> None:
+        self._library, self._loader = library, loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        # Some libraries look up their resources by the type of the loader.
+        if module.__spec__ is not None:
+            module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        for patch in list(_patches[self._library]):
+            _install(self._library, patch, module)

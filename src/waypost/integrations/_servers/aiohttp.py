@@ -1,0 +1,127 @@
+"""Patches aiohttp's server, and measures its requests."""
+
+from contextlib import ExitStack
+from typing import Any, Final
+
+from aiohttp import web
+
+from waypost._client.lanes import context_lane
+from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.call_target import MISDIRECTED, TARGET_HEADER
+from waypost._protocol.statuses import EXCEPTION, status_of_http
+from waypost._serving.hook import Hook
+from waypost._serving.load_meter import MeasuredRequest
+from waypost._serving.request_kinds import kind_of
+from waypost._serving.sockets import Listening
+from waypost._serving.target_check import (
+    DISCARDED_BYTES_MAX,
+    rejected_target,
+    rejection_response,
+)
+from waypost._serving.websocket_close import measure_close
+from waypost.integrations._servers.hooking import Observed, addresses_of, wrap
+
+
+def install(module: Any) -> None:
+    wrap(module, "AppRunner.setup", _setup)
+    wrap(module, "AppRunner.cleanup", _cleanup)
+    for site in "TCPSite", "UnixSite", "SockSite":
+        wrap(module, f"{site}.start", _start_site)
+
+
+_running: Final[dict[object, tuple[Observed, list[Listening]]]] = {}
+"""The runners between their setup and their cleanup, with the addresses of their sites."""
+
+
+async def _setup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
+    app = runner.app
+    observed = Observed(
+        "aiohttp",
+        tuple(app.middlewares),
+        lambda _, hook: None if app.frozen else measure(app, hook),
+    )
+    try:
+        await wrapped(*args, **kwargs)
+    except BaseException:
+        observed.close()
+        raise
+    _running[runner] = observed, []
+
+
+async def _start_site(wrapped: Any, site: Any, args: Any, kwargs: Any) -> None:
+    await wrapped(*args, **kwargs)
+    if site._runner in _running:
+        observed, addresses = _running[site._runner]
+        addresses += addresses_of(site._server.sockets, site._ssl_context)
+        observed.serve(addresses)
+
+
+async def _cleanup(wrapped: Any, runner: Any, args: Any, kwargs: Any) -> None:
+    with ExitStack() as stack:
+        if runner in _running:
+            observed, _ = _running.pop(runner)
+            stack.callback(observed.close)
+            await observed.leave()
+        await wrapped(*args, **kwargs)
+
+
+def measure(app: web.Application, hook: Hook) -> None:
+    """Add the middleware in front of the application's own, which may require authentication."""
+    running: dict[int, MeasuredRequest] = {}  # by writer, which clones of a request share
+
+    @web.middleware
+    async def middleware(request: web.Request, handler: Any) -> web.StreamResponse:
+        if targets := request.headers.getall(TARGET_HEADER, None):
+            port = Listening.at(request.get_extra_info("sockname") or "").port
+            if target := rejected_target(hook.name, targets[-1], port):
+                return await _reject(request, target)
+        lane = lane_in(",".join(request.headers.getall(BAGGAGE_HEADER, ()))) or hook.meter.lane
+        # The lane lasts as long as the request's task, which writes the body after this function.
+        context_lane.set(lane)
+        kind = kind_of(request.path, request.headers.get, lane)
+        measured = running[id(request.writer)] = MeasuredRequest(hook.meter, kind)
+        try:
+            response: web.StreamResponse = await handler(request)
+            _note_response(measured, request, response.status)
+        except web.HTTPException as error:
+            _note_response(measured, request, error.status)
+            raise
+        except Exception:
+            # Writing to a client that has disconnected raises an exception too.
+            measured.end(EXCEPTION if _is_connected(request) else "")
+            raise
+        finally:
+            del running[id(request.writer)]
+            measured.end()
+        return response
+
+    async def prepared(request: web.Request, response: web.StreamResponse) -> None:
+        # A response that is prepared while its handler is running is a stream or a WebSocket.
+        if (measured := running.get(id(request.writer))) is not None:
+            _note_response(measured, request, response.status)
+            measured.note_chunk()
+            if isinstance(socket := response, web.WebSocketResponse):
+                measured.note_upgrade()
+                measure_close(
+                    socket, measured, lambda: _is_connected(request) and not socket.closed
+                )
+
+    app.middlewares.insert(0, middleware)
+    app.on_response_prepare.append(prepared)
+
+
+def _is_connected(request: web.Request) -> bool:
+    return request.transport is not None and not request.transport.is_closing()
+
+
+def _note_response(measured: MeasuredRequest, request: web.Request, status: int) -> None:
+    if _is_connected(request):
+        measured.respond(status_of_http(status))
+
+
+async def _reject(request: web.Request, target: str) -> web.Response:
+    left = DISCARDED_BYTES_MAX
+    while left > 0 and (chunk := await request.content.readany()):
+        left -= len(chunk)
+    headers, body = rejection_response(target)
+    return web.Response(status=MISDIRECTED, headers=headers, body=body)

@@ -1,0 +1,27 @@
+"""Patches daphne."""
+
+from contextlib import closing
+from typing import Any
+
+from waypost._serving.measured_apps import MeasuredAsgi
+from waypost._serving.sockets import Listening
+from waypost.integrations._servers.hooking import Observed, wrap
+
+
+def install(module: Any) -> None:
+    def run(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+        addresses: list[Listening] = []
+
+        def note_port(port: Any, listen_success: Any = server.listen_success) -> None:
+            # Twisted wraps the factory of a TLS endpoint.
+            addresses.append(
+                Listening.at(port.socket.getsockname(), port.factory is not server.http_factory)
+            )
+            listen_success(port)
+
+        with closing(Observed("daphne", server.application, MeasuredAsgi)) as observed:
+            server.application, server.listen_success = observed.app, note_port
+            module.reactor.callLater(0, observed.serve, addresses)
+            return wrapped(*args, **kwargs)
+
+    wrap(module, "Server.run", run)

@@ -1,0 +1,105 @@
+"""Patches granian for ASGI and WSGI. There is no hook for RSGI, or for the TonIO runtime.
+
+A worker first passes the application to some factories, and later its socket to a class in Rust.
+"""
+
+import threading
+from contextvars import ContextVar
+from functools import partial
+from itertools import pairwise
+from multiprocessing.util import Finalize
+from typing import Any, Final
+
+from waypost._serving.connections import is_closed
+from waypost._serving.lifespan import follow_lifespan
+from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._serving.observer import CallSoon
+from waypost._serving.sockets import Listening
+from waypost.integrations._servers.hooking import (
+    Observed,
+    announced,
+    name_of_socket,
+    running_loop,
+    wrap,
+)
+
+_FACTORIES: Final = {
+    "granian.asgi.impl": (
+        "AsyncIOLifespanProtocol",
+        "AsyncIOASGIApp",
+        "TrioLifespanProtocol",
+        "TrioASGIApp",
+    ),
+    "granian.wsgi.impl": ("ThreadingWSGIApp", "GeventWSGIApp"),
+}
+"""The factories of granian 3."""
+_OLD_FACTORIES: Final = ("LifespanProtocol", "_asgi_call_wrap", "_wsgi_call_wrap")
+"""The factories of granian 2, which each of its server modules imports."""
+
+
+def install(module: Any) -> None:
+    if module.__name__ == "granian.server.common":
+        wrap(module, "AbstractServer.serve", _serve)
+    for name in _FACTORIES.get(module.__name__) or vars(module).keys() & _OLD_FACTORIES:
+        wrap(module, name, partial(_take_app, name))
+    for name in vars(module).keys() & {"ASGIWorker", "WSGIWorker"}:
+        wrap(module, name, _take_socket)
+
+
+def _serve(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+    if server.interface == "rsgi" or server.bind_uds:
+        return wrapped(*args, **kwargs)
+    with announced("granian", [Listening("", server.bind_port)]):
+        return wrapped(*args, **kwargs)
+
+
+class _Application:
+    def __init__(self, app: Any, *, is_wsgi: bool) -> None:
+        self.observed = Observed("granian", app, MeasuredWsgi if is_wsgi else MeasuredAsgi)
+        self.loop: CallSoon | None = None
+        self._key = id(app)
+        Finalize(None, self.observed.close, exitpriority=0)  # A forked worker skips ``atexit``.
+
+    def started(self) -> None:
+        self.loop = running_loop()
+
+    async def stopping(self) -> None:
+        _applications.pop(self._key, None)
+        await self.observed.leave()
+        self.observed.close()
+
+
+def _take_app(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+    app, *more = args
+    with _lock:  # The lifespan and the requests need one hook, and so do workers that are threads.
+        if id(app) not in _applications:
+            _applications[id(app)] = _Application(app, is_wsgi="wsgi" in factory.lower())
+        _current.set(current := _applications[id(app)])
+    app = current.observed.app
+    if "Lifespan" in factory and current.observed.observers:
+        app = follow_lifespan(app, current.started, current.stopping)
+    return wrapped(app, *more, **kwargs)
+
+
+def _take_socket(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+    if (current := _current.get()) is not None:
+        # The TLS settings are a flag, followed by the path of the certificate.
+        is_tls = any(flag is True and isinstance(path, str) for flag, path in pairwise(args))
+        address = Listening.at(_name_of(args[1]), is_tls)
+        for each in current.observed.observers:
+            each.hold_signal()
+            serve = partial(each.serve, [address], current.loop)
+            each.serve_when(lambda: not (address.port and is_closed(address)), serve)
+    return wrapped(*args, **kwargs)
+
+
+def _name_of(argument: Any) -> Any:
+    """Return the address of a worker's socket, which it either opens or shares."""
+    pair: Any = argument if type(argument) is tuple else (None, argument)
+    specification, holder = pair
+    return specification.__getstate__() if holder is None else name_of_socket(holder.get_fd())
+
+
+_lock: Final = threading.Lock()
+_applications: Final[dict[int, _Application]] = {}
+_current: Final = ContextVar[_Application | None]("granian", default=None)

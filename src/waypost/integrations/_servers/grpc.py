@@ -1,0 +1,69 @@
+"""Patches gRPC's servers, which are observed between their ``start`` and their ``stop``."""
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from waypost.integrations._patches import automatic
+from waypost.integrations._servers.hooking import Observed, running_loop, wrap
+
+
+def install(_module: Any) -> None:
+    for module, kind, on_start, on_stop in (
+        (import_module("grpc._server"), "_Server", _start, _stop),
+        (import_module("grpc.aio._server"), "Server", _start_async, _stop_async),
+    ):
+        wrap(module, f"{kind}.add_insecure_port", _add_port)
+        wrap(module, f"{kind}.add_secure_port", _add_port)
+        wrap(module, f"{kind}.stop", on_stop)
+        wrap(module, f"{kind}.start", on_start)
+
+
+def _add_port(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+    port = wrapped(*args, **kwargs)
+    if port > 1:  # gRPC returns 1 for a Unix socket.
+        server._waypost_ports = [*getattr(server, "_waypost_ports", ()), port]
+    return port
+
+
+@contextmanager
+def _starting(server: Any, *, is_async: bool) -> Generator[None]:
+    if not (automatic and hasattr(server, "_waypost_ports")) or hasattr(server, "waypost_has_hook"):
+        yield
+        return
+    from waypost.integrations.grpc._server_setup import add_hook, address_of
+
+    observed = server._waypost = Observed("grpcio", server, partial(add_hook, is_async=is_async))
+    yield
+    addresses = [address_of(port) for port in server._waypost_ports]
+    for each in observed.observers:  # A loop that starts a blocking server does not serve it.
+        each.serve(addresses, running_loop() if is_async else None, "grpc")
+
+
+def _start(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
+    with _starting(server, is_async=False):
+        wrapped(*args, **kwargs)
+
+
+async def _start_async(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
+    with _starting(server, is_async=True):
+        await wrapped(*args, **kwargs)
+
+
+def _stop(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+    if observed := server.__dict__.pop("_waypost", None):
+        for each in observed.observers:
+            each.leave(drain=True)
+        observed.close()
+    return wrapped(*args, **kwargs)
+
+
+async def _stop_async(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
+    try:
+        if observed := server.__dict__.pop("_waypost", None):
+            await observed.leave(drain=True)
+            observed.close()
+    finally:
+        await wrapped(*args, **kwargs)

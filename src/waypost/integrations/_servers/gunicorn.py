@@ -1,0 +1,114 @@
+"""Patches gunicorn.
+
+Without ``waypost run``, the master owns the instance if it knows the name, so that the instance
+survives the replacement of all workers.
+"""
+
+import os
+import signal
+from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
+from typing import Any, Final
+
+from waypost._client.os_threads import start_thread
+from waypost._client.variables import VERSION_VARIABLE
+from waypost._serving.channel import parent_owners
+from waypost._serving.hook import hooks_in
+from waypost._serving.lifespan import follow_lifespan
+from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi, is_callable_with
+from waypost._serving.observer import stop_signal
+from waypost._serving.settings import Settings, read_variables, service_of
+from waypost._serving.sockets import Listening
+from waypost._serving.stop_signal import StopSignal
+from waypost.integrations._patches import automatic
+from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
+
+_announcement: Final = ExitStack()
+_versions: Final[dict[str, str]] = {}
+"""The version of each name when the application was last loaded."""
+
+
+def install(module: Any) -> None:
+    wrap(module, "Arbiter.setup", _setup)
+    wrap(module, "Arbiter.start", _start)
+    # An attribute of the class takes precedence over the setting.
+    import_module("gunicorn.config").Config.post_worker_init = property(
+        lambda config: partial(_init_worker, config.settings["post_worker_init"].get())
+    )
+
+
+def _announce(names: Any) -> None:
+    with _announcement.pop_all():
+        _announcement.enter_context(announced("gunicorn", [Listening.at(each) for each in names]))
+
+
+def _setup(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
+    """Follow the configuration, which is read at the start and at each reload."""
+    (app,) = args
+    keeps_code = app.callable is not None  # A preloaded application is never loaded again.
+    _announce(app.cfg.address)
+    wrapped(*args, **kwargs)
+    for name, options in automatic.items():
+        if keeps_code and name in _versions:
+            options["version"] = _versions[name]
+        _versions[name] = options.get("version") or os.environ.get(VERSION_VARIABLE, "")
+
+
+def _start(wrapped: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
+    wrapped(*args, **kwargs)
+    settings = [Settings(name, dict(each), read_variables()) for name, each in automatic.items()]
+    for hook in hooks_in(arbiter.app.callable):
+        hook.on_served()
+        settings.append(hook.settings)
+    by_service = {service_of(each.name): each for each in settings}
+    if unowned := [each for service, each in by_service.items() if service not in parent_owners]:
+        _own(arbiter, unowned)
+    # With socket activation, the sockets differ from the configuration.
+    _announce([each.getsockname() for each in arbiter.LISTENERS] or arbiter.cfg.address)
+
+
+def _own(arbiter: Any, settings: list[Settings]) -> None:
+    from waypost._serving.owner import Owner
+    from waypost._serving.workers import SoleWorker
+
+    owners = {service_of(each.name): Owner.start(each, SoleWorker()) for each in settings}
+    parent_owners.update({service: each.address for service, each in owners.items()})
+
+    def drain() -> None:
+        steps = [partial(each.stop, "drain") for each in owners.values()]
+        for has_ended in [start_thread(step, "waypost drain") for step in steps]:
+            has_ended.wait()
+
+    def halt(reason: str | None = None, exit_status: int = 0, halt: Any = arbiter.halt) -> None:
+        """Stop the master, which gives up if a new worker cannot load the application."""
+        for each in owners.values() if exit_status else ():
+            each.server.crash = f"gunicorn exited with code {exit_status}"
+        halt(reason, exit_status)
+
+    arbiter.halt = halt
+    StopSignal(drain).hold()
+
+
+def _init_worker(configured: Any, worker: Any) -> None:
+    configured(worker)
+    stop_signal.is_stopping = lambda: not worker.alive
+    # Gunicorn's workers cancel their requests on SIGINT. Other servers treat it like SIGTERM.
+    stop_signal.stop_server = partial(worker.handle_exit, signal.SIGTERM, None)
+    classes = str(worker.__class__.__mro__).lower()
+    if "uvicorn" in classes or "aiohttp" in classes:  # Their own patches apply.
+        return
+    addresses = addresses_of(worker.sockets, worker.cfg.is_ssl)
+    if hasattr(worker, "asgi"):
+        observed = Observed("gunicorn", worker.asgi, MeasuredAsgi, addresses)
+        started = partial(observed.serve, addresses)
+        worker.asgi = follow_lifespan(observed.app, started, observed.leave)
+        if getattr(worker.cfg, "asgi_lifespan", "") == "off":
+            worker.loop.call_soon(started)
+    # Some workers also accept other objects, such as a Tornado application.
+    elif is_callable_with(worker.wsgi, "environ", "start_response"):
+        observed = Observed("gunicorn", worker.wsgi, MeasuredWsgi, addresses)
+        worker.wsgi = observed.app
+        observed.serve(addresses)
+    else:
+        Observed("gunicorn", worker.wsgi, lambda app, _: app, addresses).serve(addresses)

@@ -1,0 +1,181 @@
+"""The steps that the patches of all servers share."""
+
+import _socket
+import inspect
+import os
+import sys
+import traceback
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial, wraps
+from typing import Any, Final
+
+from waypost._serving.channel import parent_owners
+from waypost._serving.hook import Hook, hooks_in
+from waypost._serving.messages import State
+from waypost._serving.observer import CallSoon, Link, Observer, leave_all, observers
+from waypost._serving.settings import Settings, service_of
+from waypost._serving.sockets import Listening
+from waypost.errors import WaypostError
+from waypost.integrations._patches import automatic, warn
+
+_TEST_CLIENTS: Final = (
+    "aiohttp.test_utils",
+    "asgi_lifespan",
+    "async_asgi_testclient",
+    "daphne.testing",
+    "falcon.testing",
+    "litestar.testing",
+    "quart.testing",
+    "sanic_testing",
+    "starlette.testclient",
+)
+"""Modules that start an application for a test, in some cases on a real port."""
+declared: Final[list[Hook]] = []
+"""The hooks in code of this process's HTTP applications."""
+
+
+def wrap(owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
+    """Replace "function" or "Class.method" with ``wrapper(original, self, args, kwargs)``."""
+    kind, _, name = path.rpartition(".")
+    owner = getattr(owner, kind) if kind else owner
+    original = getattr(owner, name)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if kind:
+            return wrapper(partial(original, args[0]), args[0], args[1:], kwargs)
+        return wrapper(original, None, args, kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await call(*args, **kwargs)
+
+    replacement: Any = call_async if inspect.iscoroutinefunction(original) else call
+    setattr(owner, name, wraps(original, updated=())(replacement))
+
+
+class Observed:
+    """One run of a server, with an observer for each hook of its application.
+
+    Attributes:
+        app: The application that the server must run.
+    """
+
+    def __init__(
+        self,
+        library: str,
+        app: Any,
+        add_hook: Callable[[Any, Hook], Any],
+        addresses: Sequence[Listening] = (),
+    ) -> None:
+        """Begin to observe a server that is about to start its application.
+
+        Args:
+            library: The name of the server.
+            app: The application, which may have hooks in code.
+            add_hook: Returns an application with one more hook.
+            addresses: The addresses that the server is configured with, if they are known.
+        """
+        self.app, self.observers = app, list[Observer]()
+        own = hooks_in(app) if declared or automatic else []
+        by_name = {service_of(each.name): each for each in reversed(own)}
+        ports = {each.port for each in addresses}
+        missing = [each for each in declared if each.settings.get("port") in ports]
+        for name in automatic:
+            if service_of(name) not in by_name and (hook := _automatic_hook(name, library)):
+                self.app, by_name[service_of(name)] = add_hook(self.app, hook), hook
+        by_name = {service_of(each.name): each for each in missing} | by_name
+        for each in declared:
+            if service_of(each.name) in by_name:
+                each.on_served()
+        if not is_called_by_test_client():
+            self.observers = [Observer(each, library, addresses) for each in by_name.values()]
+
+    def serve(self, addresses: Sequence[Listening]) -> None:
+        """Report that the server accepts requests. Call this on its event loop, if it has one."""
+        for each in self.observers if addresses else ():
+            each.serve(addresses, running_loop())
+
+    async def leave(self, *, drain: bool = False) -> None:
+        """Call ``Observer.leave`` without blocking the event loop."""
+        await leave_async(self.observers, drain=drain)
+
+    def close(self) -> None:
+        for each in self.observers:
+            each.close()
+
+
+def _automatic_hook(name: str, library: str) -> Hook | None:
+    """Return a new hook, unless the name belongs to another server of this process."""
+    service, options = service_of(name), automatic[name]
+    in_code = [each for each in declared if service_of(each.name) == service]
+    # An owner in another process chooses among the servers by itself.
+    if service not in parent_owners and "port" not in options:
+        if in_code:
+            return None
+        if any(service_of(each.hook.name) == service for each in observers):
+            warn(
+                f"{name} is registered for the server that started first, and not for {library}. "
+                "Select a server with port=."
+            )
+            return None
+    try:
+        return Hook(
+            name, options | (in_code[-1].settings.options if in_code else {}), is_in_code=False
+        )
+    except WaypostError as error:
+        warn(f"{name} runs under {library}, but gets no hook. {error}")
+        return None
+
+
+@contextmanager
+def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
+    """Tell ``waypost run`` which server to expect, before the application is imported.
+
+    The command would otherwise register a port that the import opens, such as one for metrics.
+    """
+    links: list[Link] = []
+    for name, owner in parent_owners.items():
+        with suppress(OSError):  # The observers report the error.
+            links.append(link := Link(owner))
+            link.send(
+                State(os.getpid(), Settings(name, {}, {}), "starting", library, tuple(addresses))
+            )
+    try:
+        yield
+    finally:
+        for link in links:
+            link.close()
+
+
+def running_loop() -> CallSoon | None:
+    """Return the function with which other threads reach the running asyncio or Trio loop."""
+    call_soon: CallSoon | None = None
+    with suppress(KeyError, RuntimeError):
+        call_soon = sys.modules["asyncio"].get_running_loop().call_soon_threadsafe
+    with suppress(KeyError, RuntimeError):
+        call_soon = call_soon or sys.modules["trio"].lowlevel.current_trio_token().run_sync_soon
+    return call_soon
+
+
+async def leave_async(some: Iterable[Observer], *, drain: bool) -> None:
+    if owning := [each for each in some if service_of(each.hook.name) not in parent_owners]:
+        is_trio = getattr(running_loop(), "__name__", "") == "run_sync_soon"
+        in_thread = (
+            sys.modules["trio"].to_thread.run_sync if is_trio else sys.modules["asyncio"].to_thread
+        )
+        await in_thread(partial(leave_all, owning, drain=drain))
+
+
+def addresses_of(sockets: Iterable[Any], is_tls: object = False) -> list[Listening]:
+    return [Listening.at(each.getsockname(), bool(is_tls)) for each in sockets]
+
+
+def name_of_socket(descriptor: int) -> Any:
+    """Return the address of a socket that belongs to C or Rust code."""
+    with closing(_socket.socket(fileno=_socket.dup(descriptor))) as copy:
+        return copy.getsockname()
+
+
+def is_called_by_test_client() -> bool:
+    frames = traceback.walk_stack(inspect.currentframe())
+    return any(str(each.f_globals.get("__name__")).startswith(_TEST_CLIENTS) for each, _ in frames)

@@ -1,0 +1,72 @@
+"""Patches hypercorn, whose workers stop on an event of their parent instead of a signal."""
+
+from contextlib import closing
+from contextvars import ContextVar
+from importlib import import_module
+from typing import Any, Final
+
+from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
+from waypost._serving.sockets import Listening
+from waypost.integrations._servers.hooking import Observed, addresses_of, announced, wrap
+
+_current: Final = ContextVar[tuple[Observed, list[Listening]] | None]("hypercorn", default=None)
+"""The server of the current task, and its addresses so far."""
+
+
+def install(module: Any) -> None:
+    if module.__name__ == "hypercorn.run":
+        wrap(module, "run", _run)
+        return
+    wrap(module.run, "raise_shutdown", _wait_for_shutdown)
+    wrap(module.run, "worker_serve", _serve)
+    wrap(module, "Config.create_sockets", _create_sockets)
+    module.worker_serve = module.run.worker_serve
+
+
+def _run(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+    with announced("hypercorn", _configured(*args, **kwargs)):
+        return wrapped(*args, **kwargs)
+
+
+def _configured(config: Any) -> list[Listening]:
+    ports = [each.rpartition(":")[2] for each in (*config.bind, *config.insecure_bind)]
+    return [Listening("", int(each)) for each in ports if each.isdecimal()]
+
+
+def _addresses(sockets: Any) -> list[Listening]:
+    return addresses_of(sockets.secure_sockets, True) + addresses_of(sockets.insecure_sockets)
+
+
+def _create_sockets(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+    sockets = wrapped(*args, **kwargs)
+    if (current := _current.get()) is not None:
+        current[1][:] = _addresses(sockets)
+    return sockets
+
+
+async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
+    wrapper, config = args
+    is_wsgi = isinstance(wrapper, import_module("hypercorn.app_wrappers").WSGIWrapper)
+    observed = Observed(
+        "hypercorn", wrapper.app, MeasuredWsgi if is_wsgi else MeasuredAsgi, _configured(config)
+    )
+
+    trigger = kwargs.get("shutdown_trigger")
+
+    async def until_drained() -> None:
+        await trigger()
+        await observed.leave(drain=True)
+
+    if trigger is not None:
+        kwargs["shutdown_trigger"] = until_drained
+    wrapper.app, sockets = observed.app, kwargs.get("sockets")
+    _current.set((observed, _addresses(sockets) if sockets else []))
+    with closing(observed):
+        await wrapped(*args, **kwargs)
+
+
+async def _wait_for_shutdown(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
+    """Report the server, which begins to wait for its shutdown as soon as it listens."""
+    if (current := _current.get()) is not None:
+        current[0].serve(current[1])
+    await wrapped(*args, **kwargs)

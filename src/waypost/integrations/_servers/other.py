@@ -1,0 +1,128 @@
+"""Declares a hook in code, and observes its application under a server that has no patch.
+
+Under ``waypost run``, the command finds the address. Otherwise, the hook needs ``port=``.
+Any script may import the application, so the hook waits until its own process listens on that port,
+or until a server starts the application with ASGI's lifespan protocol.
+"""
+
+import os
+from typing import Any, Final
+
+from waypost._client.forks import running_uwsgi
+from waypost._client.os_threads import Flag, start_thread
+from waypost._serving.channel import parent_owners
+from waypost._serving.hook import Hook
+from waypost._serving.observer import Observer, stop_signal
+from waypost._serving.processes import descendants
+from waypost._serving.settings import WARN_S, given, read_variables, service_of
+from waypost._serving.sockets import Listening, listeners_of, own_listener
+from waypost.integrations._options import HookOptions, checked_options
+from waypost.integrations._patches import warn
+from waypost.integrations._servers import patch_servers
+from waypost.integrations._servers.hooking import (
+    declared,
+    is_called_by_test_client,
+    leave_async,
+    running_loop,
+)
+
+_LOOK_S_MIN, _LOOK_S_MAX = 0.1, 2.0
+"""The interval between looks at the sockets. It grows, because a script may never serve."""
+_WARNING_LOOKS: Final = 8
+"""The number of looks before a process counts as a script. They outlast any start of a server."""
+
+
+def declare(name: str, options: HookOptions) -> "AppHook":
+    """Return the hook for a name and its options. An application factory may run many times."""
+    settings = name, given(checked_options(name, options)), read_variables()
+    for hook in declared:
+        if isinstance(hook, AppHook) and hook.arguments == settings and hook.pid == os.getpid():
+            return hook
+    return AppHook(name, settings[1])
+
+
+class AppHook(Hook):
+    """A hook in code. A copy of it that is unpickled applies to its new process."""
+
+    def __init__(self, name: str, options: dict[str, Any]) -> None:
+        super().__init__(name, options)
+        self.pid, self.on_served = os.getpid(), self._give_way
+        self.arguments = name, options, read_variables()
+        self._observer: Observer | None = None
+        self._has_server = Flag()
+        self._is_patched = False
+        declared.append(self)
+        if uwsgi := running_uwsgi():
+            from waypost.integrations._servers.uwsgi import observe_uwsgi
+
+            observe_uwsgi(uwsgi, self)
+            return
+        patch_servers()
+        if service_of(name) in parent_owners:
+            self._observer = Observer(self, "", phase="imported")
+        else:
+            stop_signal.prepare()
+            start_thread(self._follow_port if "port" in options else self._warn, "waypost port")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return declare, (self.settings.name, self.settings.options)
+
+    def note_startup(self) -> None:
+        """Handle the end of the application's startup. ``port`` may belong to a proxy."""
+        port = self.settings.get("port")
+        if not (self._is_patched or self._observer or is_called_by_test_client()):
+            self._has_server.set()
+            self._serve(own_listener(port) or Listening("", port))
+
+    async def note_shutdown(self) -> None:
+        if self._observer is not None:
+            await leave_async([self._observer], drain=False)
+            self._close()
+
+    def _give_way(self) -> None:
+        self._is_patched = True
+        self._has_server.set()
+        self._close()
+
+    def _serve(self, listening: Listening) -> None:
+        self._observer = observer = Observer(self, "")
+        observer.serve([listening], running_loop())
+
+    def _close(self) -> None:
+        observer, self._observer = self._observer, None
+        if observer is not None:
+            observer.close()
+
+    def _follow_port(self) -> None:
+        pause_s, before = _LOOK_S_MIN, None
+        while not self._has_server.wait(pause_s):
+            listening = own_listener(self.settings.get("port"))
+            # By the second look, a patched server has started, or has passed its socket to workers.
+            is_new = listening == before and not self._observer and _is_unshared(listening)
+            if self._has_server.is_set:
+                return
+            if listening is None:
+                self._close()
+            elif is_new:
+                self._serve(listening)
+            pause_s = min(1.1 * pause_s, _LOOK_S_MAX)
+            before = listening
+
+    def _warn(self) -> None:
+        # A server may bind its socket late, and a script never does.
+        for doublings in range(_WARNING_LOOKS):
+            if self._has_server.wait(WARN_S * 2**doublings):
+                return
+            if ports := [each.port for each in listeners_of([os.getpid()]) if _is_unshared(each)]:
+                break
+        else:
+            return
+        warn(
+            f"{self.name} is not registered, because no supported server runs its application. "
+            f"Serve the object that the hook returns, and do not mount it. If port {min(ports)} "
+            f"serves it, pass port={min(ports)} to the hook, or use 'waypost run'."
+        )
+
+
+def _is_unshared(listening: Listening | None) -> bool:
+    return listening is not None and listening not in listeners_of(descendants())

@@ -1,0 +1,152 @@
+"""Registers a Sanic application that runs on Sanic's own server, which does not use ASGI."""
+
+from functools import partial
+from typing import Any, Final
+
+from sanic import HTTPResponse
+
+from waypost._client.lanes import LaneScope
+from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.call_target import MISDIRECTED, TARGET_HEADER
+from waypost._protocol.statuses import EXCEPTION, status_of_http
+from waypost._serving.hook import Hook
+from waypost._serving.load_meter import MeasuredRequest
+from waypost._serving.observer import Observer
+from waypost._serving.request_kinds import kind_of
+from waypost._serving.sockets import Listening
+from waypost._serving.target_check import (
+    DISCARDED_BYTES_MAX,
+    rejected_target,
+    rejection_response,
+)
+from waypost._serving.websocket_close import measure_close
+from waypost.integrations._servers.hooking import (
+    is_called_by_test_client,
+    leave_async,
+    running_loop,
+)
+
+_FIRST: Final = 1_000_000
+"""A priority that runs before the application's listeners."""
+_LAST: Final = -_FIRST
+"""A listener priority that runs after the application's listeners at startup.
+
+Sanic reverses the order at shutdown, so the drain precedes the application's cleanup.
+"""
+
+_observers: Final[dict[Hook, Observer]] = {}
+_running: Final[dict[tuple[Hook, int], MeasuredRequest]] = {}
+
+
+def add_listeners(app: Any, hook: Hook) -> None:
+    """Add listeners and middleware to a Sanic application, in a form that can be pickled."""
+    app.on_response(partial(_responding, hook))
+    app.add_signal(partial(_websocket_opened, hook), "websocket.handler.before")
+    app.add_signal(partial(_websocket_failed, hook), "websocket.handler.exception")
+    app.register_listener(partial(_starting, hook), "before_server_start", priority=_FIRST)
+    app.register_listener(partial(_started, hook), "after_server_start", priority=_LAST)
+    app.register_listener(partial(_stopping, hook), "before_server_stop", priority=_LAST)
+
+
+async def _starting(hook: Hook, app: Any) -> None:
+    hook.on_served()
+    if not (app.asgi or is_called_by_test_client()):
+        observer = _observers[hook] = Observer(hook, "Sanic")
+        observer.hold_signal = lambda: None
+
+
+async def _started(hook: Hook, app: Any) -> None:
+    if hook in _observers:
+        _observers[hook].serve(
+            [_address_of(each.settings) for each in app.state.server_info], running_loop()
+        )
+
+
+def _address_of(settings: dict[str, Any]) -> Listening:
+    name = settings.get("unix") or (settings["host"], settings["port"])
+    return Listening.at(
+        settings["sock"].getsockname() if settings.get("sock") else name, bool(settings.get("ssl"))
+    )
+
+
+async def _stopping(hook: Hook, _app: Any) -> None:
+    if (observer := _observers.pop(hook, None)) is not None:
+        await leave_async(
+            [observer], drain=True
+        )  # Sanic closes its socket only after this listener.
+        observer.close()
+
+
+def _responding(hook: Hook, request: Any, response: Any) -> None:
+    if (measured := _running.get((hook, id(request)))) is not None:
+        measured.respond(status_of_http(response.status))
+        if not response.body:
+            measured.note_chunk()  # The handler may stream the body.
+
+
+def _websocket_opened(hook: Hook, request: Any, websocket: Any) -> None:
+    if (measured := _running.get((hook, id(request)))) is not None:
+        measure_close(websocket, measured, lambda: websocket.ws_proto.state.name == "OPEN")
+
+
+def _websocket_failed(hook: Hook, request: Any, websocket: Any, **_: Any) -> None:
+    # Sanic closes the WebSocket normally after an exception, so no consumer sees the failure.
+    measured = _running.get((hook, id(request)))
+    if measured is not None and websocket.ws_proto.state.name == "OPEN":
+        measured.end(EXCEPTION)
+
+
+def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
+    """Return the methods to override in the class of a Sanic application.
+
+    Sanic's middleware and signals cannot measure requests, because they miss cancelled requests and
+    the end of a stream.
+    """
+
+    async def handle_request(app: Any, request: Any) -> None:
+        if app.asgi:
+            await base.handle_request(app, request)
+            return
+        targets = ",".join(request.headers.getall(TARGET_HEADER, ()))
+        port = request.conn_info.server_port
+        if target := rejected_target(hook.name, targets, port):
+            await _reject(request, target)
+            return
+        lane = lane_in(",".join(request.headers.getall(BAGGAGE_HEADER, ()))) or hook.meter.lane
+        kind = kind_of(request.path, request.headers.get, lane)
+        measured = _running[hook, id(request)] = MeasuredRequest(hook.meter, kind)
+        if request.headers.get("upgrade", "").lower() == "websocket":
+            measured.respond("", is_timed=False)  # No middleware sees the handshake's response.
+            measured.note_upgrade()
+        try:
+            with LaneScope(lane):
+                await base.handle_request(app, request)
+            if (response := request.stream.response) is not None:
+                measured.respond(status_of_http(response.status))
+        finally:
+            del _running[hook, id(request)]
+            measured.end()
+
+    async def handle_exception(app: Any, request: Any, *more: Any, **named: Any) -> Any:
+        # After the headers, Sanic only logs an exception.
+        if (measured := _running.get((hook, id(request)))) is not None and request.responded:
+            measured.end(EXCEPTION)
+        return await base.handle_exception(app, request, *more, **named)
+
+    # app.run() pickles the class of 'serve' for the workers, so that class must be importable.
+    return {
+        "handle_request": handle_request,
+        "handle_exception": handle_exception,
+        "serve": staticmethod(base.serve),
+    }
+
+
+async def _reject(request: Any, target: str) -> None:
+    """Reject a call for another service."""
+    request.stream.request_max_size = DISCARDED_BYTES_MAX
+    async for _ in request.stream:
+        pass
+    headers, body = rejection_response(target)
+    # This skips the application's middleware.
+    response = request.stream.respond(HTTPResponse(body, MISDIRECTED, dict(headers)))
+    await response.send(end_stream=True)

@@ -1,0 +1,201 @@
+"""Registers a uWSGI server from its workers.
+
+The master runs no Waypost thread, because it forks without taking Python's locks. The workers share
+one instance, as the workers of other servers do.
+
+uWSGI has no hook that runs before a worker stops, and a worker waits for requests in C, where
+Python's signal handlers do not run. Each worker therefore receives the stop signals through a
+wakeup descriptor, drains the instance on another thread, and then stops gracefully.
+"""
+
+import os
+import signal
+from functools import partial
+from typing import Any, Final
+
+from waypost._client.application import SafeLogger
+from waypost._client.forks import after_uwsgi_fork, running_uwsgi
+from waypost._client.os_threads import OsLock, start_thread, unpatched
+from waypost._serving.channel import parent_owners
+from waypost._serving.hook import Hook
+from waypost._serving.observer import Observer, leave_all, observers
+from waypost._serving.settings import service_of
+from waypost._serving.sockets import Listening
+from waypost._serving.stop_signal import c_handler, set_c_handler
+from waypost.integrations._servers.hooking import name_of_socket
+
+log = SafeLogger("waypost.integrations")
+
+_HTTP_SOCKETS: Final = ("http-socket", "http11-socket", "https-socket")
+"""The options with which the workers accept HTTP connections themselves."""
+_HTTP_ROUTERS: Final = ("http", "https")
+"""The options with which a separate process accepts HTTP connections and forwards the requests."""
+_GRACEFUL_STOP: Final = "unix_signal:15 gracefully_kill_them_all"
+"""The uWSGI hook that makes the master wait for its workers before it kills its HTTP router."""
+_GRACE_S: Final = 10.0
+"""How long the instance stays registered, as a suspect, while the server has no worker.
+
+uWSGI replaces workers only after they have exited, and may pause for seconds before it does.
+"""
+
+
+def observe_uwsgi(uwsgi: Any, hook: Hook) -> None:
+    """Observe the server while its workers are running.
+
+    Raises:
+        SystemExit: The configuration cannot work. The message names the option to change. After
+            any other exception, uWSGI would keep running and respond to each request with 500.
+    """
+    _check_configuration(uwsgi, hook)
+    if _closes_without_notice(uwsgi) and uwsgi.worker_id() <= 1:  # Warn in only one process.
+        log.warning(
+            "uWSGI closes each connection without announcing it, so clients that reuse connections "
+            "lose requests. Add --add-header 'Connection: close'."
+        )
+    hook.settings.variables["grace"] = _GRACE_S
+
+    def start() -> None:
+        if uwsgi.worker_id() == 0:  # Mules and spoolers serve no requests.
+            return
+        if not observers:
+            _signals.listen()
+        observer = Observer(hook, "uWSGI")
+        observer.hold_signal = _signals.hold
+        observer.serve_when(_signals.hold, partial(observer.serve, _addresses(uwsgi)))
+
+    if uwsgi.worker_id() == 0:
+        after_uwsgi_fork(start)
+    else:  # With lazy-apps, each worker imports the application after the fork.
+        start()
+
+
+def _values(uwsgi: Any, *options: str) -> list[str]:
+    """Return the values of uWSGI options. An option that was repeated has several values."""
+    values: list[Any] = []
+    for option in options:
+        value = uwsgi.opt.get(option, [])
+        values += value if isinstance(value, list) else [value]
+    texts = [each.decode() if isinstance(each, bytes) else str(each) for each in values]
+    return [text for text in texts if text.lower() not in ("false", "off", "no", "0")]
+
+
+def _check_configuration(uwsgi: Any, hook: Hook) -> None:
+    problem, port = "", hook.settings.get("port")
+    is_owner = service_of(hook.name) not in parent_owners
+    if not getattr(uwsgi, "has_threads", False):
+        problem = "Waypost needs threads, which uWSGI has disabled. Add --enable-threads."
+    elif _values(uwsgi, "cheap", "idle"):
+        problem = (
+            "Waypost cannot register a uWSGI server that has no worker until a request arrives. "
+            "Replace --cheap and --idle with --cheaper."
+        )
+    elif (
+        is_owner
+        and _values(uwsgi, *_HTTP_ROUTERS)
+        and not any(_GRACEFUL_STOP in each for each in _values(uwsgi, "hook-master-start"))
+    ):
+        problem = (
+            "uWSGI would kill its HTTP router before Waypost can drain the instance. Replace "
+            f'--http with --http-socket, or add --hook-master-start "{_GRACEFUL_STOP}".'
+        )
+    elif (
+        is_owner and port is None and not _values(uwsgi, *_HTTP_SOCKETS, *_HTTP_ROUTERS, "protocol")
+    ):
+        problem = (
+            "uWSGI is not listening for HTTP requests. Add --http-socket, or pass the port of its "
+            "proxy with port=."
+        )
+    if problem:
+        raise SystemExit(problem)
+    try:
+        signal.signal(signal.SIGURG, signal.getsignal(signal.SIGURG) or signal.SIG_DFL)
+    except ValueError:
+        raise SystemExit(
+            "Waypost cannot receive signals in a subinterpreter of uWSGI. Add --single-interpreter."
+        ) from None
+
+
+def _closes_without_notice(uwsgi: Any) -> bool:
+    """Return True if uWSGI ends its HTTP/1.1 connections after one response, without the header."""
+    headers = [header.lower().replace(" ", "") for header in _values(uwsgi, "add-header")]
+    routers = () if _values(uwsgi, "http-keepalive") else _HTTP_ROUTERS
+    closes = _values(uwsgi, "http-socket", "https-socket", *routers)
+    return bool(closes) and "connection:close" not in headers
+
+
+def _hangup_means_reload(uwsgi: Any) -> bool:
+    """Return True if the master sends SIGHUP to its workers only to replace them.
+
+    The socket stays open during a reload. A graceful stop uses the same signal, but a master starts
+    one only through a hook, its FIFO or the Emperor.
+    """
+    may_stop = _values(uwsgi, "hook-master-start", "master-fifo") or os.getenv("UWSGI_EMPEROR_FD")
+    return bool(uwsgi.masterpid()) and not may_stop
+
+
+def _addresses(uwsgi: Any) -> list[Listening]:
+    """Return the HTTP addresses of the router, or else those of the workers."""
+    addresses: list[Listening] = []
+    for option in _HTTP_ROUTERS if _values(uwsgi, *_HTTP_ROUTERS) else _HTTP_SOCKETS:
+        for value in _values(uwsgi, option):
+            address = value.partition(",")[0]  # A certificate and a key may follow.
+            if address.startswith("="):
+                address = _values(uwsgi, "shared-socket")[int(address[1:])]
+            host, _, number = address.rpartition(":")
+            if number.isdigit() and int(number):
+                addresses.append(Listening.at((host.strip("[]"), number), "https" in option))
+    if not addresses and _values(uwsgi, *_HTTP_SOCKETS, "protocol"):
+        addresses = [Listening.at(name_of_socket(each)) for each in uwsgi.sockets]
+    return addresses or [Listening("", 0)]
+
+
+class _StopSignals:
+    """Delays the signals that stop a worker until its instances are drained."""
+
+    def __init__(self) -> None:
+        self._numbers: tuple[int, ...] = ()
+        self._own_handler = self._graceful_handler = self._main_thread = 0
+        self._is_drained = False
+        self._lock = OsLock()
+
+    def listen(self) -> None:
+        """Start to listen for the signals. Call this method on the worker's main thread."""
+        self._numbers = signal.SIGHUP, signal.SIGINT, signal.SIGTERM  # Windows has no SIGHUP.
+        self._main_thread = unpatched("_thread", "get_ident")()
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        for number in self._numbers:
+            # A worker that hangs while it imports the application must still be able to stop.
+            signal.signal(number, lambda _, __: None if self._graceful_handler else os._exit(1))
+        self._own_handler = c_handler(signal.SIGTERM)
+        start_thread(lambda: self._stop_on_signal(reader), "waypost drain")
+
+    def hold(self) -> bool:
+        """Replace uWSGI's signal handlers. Return False if uWSGI has not installed them yet.
+
+        uWSGI installs the handlers after it has loaded the application, and that of SIGTERM last.
+        """
+        with self._lock:
+            if not self._is_drained and c_handler(signal.SIGTERM) != self._own_handler:
+                if (handler := c_handler(signal.SIGHUP)) != self._own_handler:
+                    self._graceful_handler = handler
+                for number in self._numbers:
+                    set_c_handler(number, self._own_handler)
+        return bool(self._graceful_handler)
+
+    def _stop_on_signal(self, reader: int) -> None:
+        while (number := os.read(reader, 1)[0]) not in self._numbers:
+            pass
+        if not self._graceful_handler:
+            return
+        drain = number != signal.SIGHUP or not _hangup_means_reload(running_uwsgi())
+        leave_all(observers.copy(), drain=drain)
+        # Only on SIGHUP does a worker finish its requests before it exits.
+        with self._lock:
+            self._is_drained = True
+            set_c_handler(signal.SIGHUP, self._graceful_handler)
+        signal.pthread_kill(self._main_thread, signal.SIGHUP)
+
+
+_signals: Final = _StopSignals()

@@ -1,0 +1,23 @@
+"""Patches waitress."""
+
+from contextlib import closing
+from typing import Any
+
+from waypost._serving.measured_apps import MeasuredWsgi
+from waypost.integrations._servers.hooking import Observed, addresses_of, wrap
+
+
+def install(module: Any) -> None:
+    def run(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
+        parts = server.map.values() if isinstance(server, module.MultiSocketServer) else [server]
+        listeners = [each for each in parts if isinstance(each, module.BaseWSGIServer)]
+        addresses = addresses_of(each.socket for each in listeners)
+        app = listeners[0].application
+        with closing(Observed("waitress", app, MeasuredWsgi, addresses)) as observed:
+            for each in listeners:
+                each.application = observed.app
+            observed.serve(addresses)
+            return wrapped(*args, **kwargs)
+
+    wrap(module, "BaseWSGIServer.run", run)
+    wrap(module, "MultiSocketServer.run", run)
