@@ -9,6 +9,7 @@ gate_packages=(
   etcdctl=etcd-client    # inspects the keys in etcd
   ip=iproute2            # network namespaces
   make=make
+  node=nodejs            # a program that is not Python
   prometheus=prometheus  # discovery and alerts
 )
 
@@ -23,8 +24,7 @@ full_packages=(
   javac=default-jdk-headless # the Eureka and Nacos Java clients
   mvn=maven
   nft=nftables               # the network faults of the whole deployment
-  node=nodejs                # grpc-js and eureka-js-client
-  npm=npm
+  npm=npm                    # grpc-js and eureka-js-client
   openssl=openssl            # certificates for etcd with TLS
   ps=procps                  # lists a server's workers
   redis-server=redis-server  # Celery's broker

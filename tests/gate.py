@@ -13,7 +13,7 @@ import pytest
 _SERVERS: Final = (
     "uvicorn", "uvicorn-workers", "gunicorn", "gunicorn-gevent", "gunicorn-uvicorn", "granian",
     "granian-wsgi", "hypercorn", "hypercorn-trio", "aiohttp", "grpcio", "grpcio-aio",
-    "Flask-reload", "Django-reload",
+    "Flask-reload", "Django-reload", "waitress", "daphne",
 )  # fmt: skip
 
 TESTS: Final[dict[str, tuple[str, ...]]] = {
@@ -28,16 +28,18 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_celery_worker_is_registered",
         "test_spawned_workers_inherit_the_call",
     ),
+    "interop/deploy/test_lifecycle.py": (
+        "test_every_program_has_the_same_life",
+        "test_frozen_program_falls_silent[uvicorn]",
+    ),
     "interop/libraries/test_clients_under_run.py": (),
     "system/integrations/test_lanes.py": (
-        "test_hook_responds_only_to_reads_of_the_readiness_path",
         "test_hook_registers_in_its_lane_and_marks_each_request[uwsgi]",
     ),
     "system/cli/test_run_token.py": (
         "test_descendant_logs_in_without_a_token_in_its_environment[orphan]",
         "test_gunicorn_worker_of_another_user_logs_in[False]",
     ),
-    # The wrapper
     "system/cli/test_wrapper.py": (
         "test_listening_program_is_registered_once_it_accepts",
         "test_ctrl_c_is_delivered_once_after_the_drain",

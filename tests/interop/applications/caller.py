@@ -3,14 +3,18 @@
 This program does not import Waypost, and the SDKs' own retries are off.
 """
 
+import asyncio
 import os
 import sys
 import time
+from collections import deque
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from urllib.request import urlopen
 
 Call = Callable[[], bool]
+OVERLAP = 8
 PAUSE_S = 0.05
 """Far shorter than a restart, but long enough to leave most of the CPU to the new server."""
 
@@ -64,6 +68,34 @@ def s3() -> Call:
         return bool(client.get_object(Bucket="bucket", Key=key)["Body"].read() == body)
 
     return call
+
+
+def overlapping(call: Call) -> Call:
+    """Make a slow call many times at once, so that every replica always has a request."""
+    threads = ThreadPoolExecutor(OVERLAP)
+    running = deque(threads.submit(call) for _ in range(OVERLAP))
+
+    def next_result() -> bool:
+        running.append(threads.submit(call))
+        return running.popleft().result()
+
+    return next_result
+
+
+def gradio() -> Call:
+    # Gradio's own client sends two requests per call, which must reach the same replica.
+    post, url = import_module("requests").post, "http://gradio.waypost/gradio_api/run/shout"
+    return overlapping(lambda: bool(post(url, json={"data": ["a"]}).json()["data"] == ["A"]))
+
+
+def tools() -> Call:
+    client_class = import_module("fastmcp").Client
+
+    async def call() -> bool:
+        async with client_class("http://tools.waypost/mcp", timeout=60) as client:
+            return bool((await client.call_tool("shout", {"text": "a"})).data == "A")
+
+    return overlapping(lambda: asyncio.run(call()))
 
 
 def main() -> None:

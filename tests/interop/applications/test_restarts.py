@@ -64,3 +64,42 @@ def test_boto3_with_rclone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     options = "serve s3 files --addr 0.0.0.0:8000 --auth-key user,secret --dir-cache-time 0"
 
     restart(tmp_path, "s3", "wrapper", "--", from_conda("rclone", "rclone"), *options.split())
+
+
+GRADIO = """
+import gradio, time
+
+def shout(text):
+    time.sleep(1.5)
+    return text.upper()
+
+demo = gradio.Interface(shout, "text", "text", api_name="shout")
+demo.queue(api_open=True).launch(server_name="0.0.0.0")
+"""
+FASTMCP = """
+import asyncio, fastmcp
+
+server = fastmcp.FastMCP("tools")
+
+@server.tool
+async def shout(text: str) -> str:
+    await asyncio.sleep(1.5)
+    return text.upper()
+
+server.run("http", host="0.0.0.0", stateless_http=True, show_banner=False)
+"""
+
+
+def test_gradio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gradio 6.34 runs uvicorn in a daemon thread, so SIGTERM kills its requests."""
+    install(monkeypatch, "gradio==6.34.0")
+    monkeypatch.setenv("GRADIO_ANALYTICS_ENABLED", "False")
+
+    restart(tmp_path, "gradio", "hook", "--", sys.executable, "-c", GRADIO)
+
+
+def test_fastmcp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """FastMCP 4.2 cuts the event stream of a running call as soon as uvicorn begins to stop."""
+    install(monkeypatch, "fastmcp==4.2.12")
+
+    restart(tmp_path, "tools", "hook", "--", sys.executable, "-c", FASTMCP)
