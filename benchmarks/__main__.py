@@ -32,6 +32,7 @@ traffic   the CPU time of traffic metrics, in a call by name and in a node with 
 xds_reports
           the CPU time of a node for Envoy's access logs, and during a flood of reports
 provider  the CPU time of provider reports in a minimal Starlette request under Uvicorn
+hosting   the time, CPU and memory that 'waypost run' adds to three servers
 console   history queries and the web console on a large registry (requires Chromium)
 
 ``--against COMMIT`` compares this build with another commit. See ``benchmarks/against.py``.
@@ -72,6 +73,7 @@ NAMES = (
     "traffic",
     "xds_reports",
     "provider",
+    "hosting",
     "console",
 )
 
