@@ -72,7 +72,8 @@ class Server:
     """
 
     def __init__(self, settings: Settings, listening: Listening | None = None) -> None:
-        self.settings, self.listening = settings, listening
+        self.settings = settings
+        self.listening: Listening | None = listening
         self.changed = asyncio.Event()
         self.why_waiting = self.why_unable = self.library = self.crash = ""
         self.is_frozen = False

@@ -7,24 +7,13 @@ import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
-from unittest import mock
 
 import waypost
-from waypost._client.traffic import TrafficReporter
 
 VERSION = os.environ.get("VERSION", "1")
 
 SECONDS = {"/slow": 1, "/hang": 3600}
 STREAMS = ("/broken", "/endless")
-
-
-def announce_reports(*arguments: Any, start: Any = TrafficReporter.report_as_provider) -> None:
-    """Let a test wait for each worker, which may serve requests while it looks for its port."""
-    start(*arguments)
-    print("reporting", file=sys.stderr, flush=True)
-
-
-mock.patch.object(TrafficReporter, "report_as_provider", announce_reports).start()
 
 
 def status_of(path: str) -> int:

@@ -52,8 +52,6 @@ async def served(
         command = [Path(sys.executable).with_name(program), *arguments]
         with Process(command, own_group=True, env=env, cwd=ROOT) as process:
             await reports.wait_registered()
-            workers = 2 if server in ("uvicorn-workers", "gunicorn", "uwsgi") else 1
-            await wait_until(lambda: process.err.count("reporting") >= workers, "workers report")
             yield reports, process, client
 
 

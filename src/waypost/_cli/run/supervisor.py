@@ -92,8 +92,8 @@ def _supervise(supervisor: "_Supervisor") -> NoReturn:
     """Run the supervisor in the forked process, then exit without running exit handlers."""
     try:
         supervisor.run()
-    except BaseException:  # noqa: BLE001  (never unwind into the wrapper's code)
-        sys.excepthook(*sys.exc_info())
+    except BaseException as error:  # noqa: BLE001  (never unwind into the wrapper's code)
+        sys.excepthook(type(error), error, error.__traceback__)
     finally:
         os._exit(0)
 

@@ -40,9 +40,9 @@ _OLD_FACTORIES: Final = ("LifespanProtocol", "_asgi_call_wrap", "_wsgi_call_wrap
 def install(module: Any) -> None:
     if module.__name__ == "granian.server.common":
         wrap(module, "AbstractServer.serve", _serve)
-    for name in _FACTORIES.get(module.__name__) or vars(module).keys() & _OLD_FACTORIES:
+    for name in _FACTORIES.get(module.__name__) or {*dir(module)} & {*_OLD_FACTORIES}:
         wrap(module, name, partial(_take_app, name))
-    for name in vars(module).keys() & {"ASGIWorker", "WSGIWorker"}:
+    for name in {*dir(module)} & {"ASGIWorker", "WSGIWorker"}:
         wrap(module, name, _take_socket)
 
 
@@ -95,8 +95,7 @@ def _take_socket(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
 
 def _name_of(argument: Any) -> Any:
     """Return the address of a worker's socket, which it either opens or shares."""
-    pair: Any = argument if type(argument) is tuple else (None, argument)
-    specification, holder = pair
+    specification, holder = (None, argument) if hasattr(argument, "get_fd") else argument
     return specification.__getstate__() if holder is None else name_of_socket(holder.get_fd())
 
 

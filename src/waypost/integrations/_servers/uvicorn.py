@@ -25,7 +25,7 @@ def _run(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
 
 async def _startup(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
     config = server.config
-    addresses = addresses_of(kwargs.get("sockets") or ()) or _configured(vars(config))
+    addresses = addresses_of(kwargs.get("sockets") or ()) or _configured(config.__dict__)
     observed = server._waypost = Observed("uvicorn", config.loaded_app, MeasuredAsgi, addresses)
     config.loaded_app = observed.app
     try:
