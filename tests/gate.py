@@ -29,7 +29,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_spawned_workers_inherit_the_call",
     ),
     "interop/deploy/test_lifecycle.py": (
-        "test_every_program_has_the_same_life",
+        "test_every_program_has_the_same_lifecycle",
         "test_frozen_program_falls_silent[uvicorn]",
     ),
     "interop/libraries/test_clients_under_run.py": (),

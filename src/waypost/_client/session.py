@@ -294,7 +294,8 @@ class ClientSession:
                 return
         log.warning(
             "%s is registered at %s, but failed the registry's connection test. %s If consumers "
-            "cannot connect either, set host= to an address that they can reach, and listen on it.",
+            "cannot connect either, set host= or, for a hook or a command, $WAYPOST_INSTANCE_HOST "
+            "to an address at which they reach the server.",
             instance.id,
             join_host_port(instance.host, instance.port),
             verified.why,

@@ -84,13 +84,13 @@ class Connections:
         """The last time at which each socket was seen waiting, when its response had not begun."""
 
     def requests(
-        self, listening: Listening, *, waiting: bool = True, pauses: bool = True
+        self, listening: Listening, *, quiet_s: float = inf, pauses: bool = True
     ) -> list[InFlight] | None:
         """Return the requests in flight, or None if the system hides them.
 
         Args:
             listening: The server's address.
-            waiting: Whether to include the requests that the server has read.
+            quiet_s: The time without data from the client after which a request is left out.
             pauses: Whether to include the responses that may be pausing.
         """
         if (sockets := _sockets_at(listening, 1 << _ESTABLISHED | 1 << _LISTEN)) is None:
@@ -99,7 +99,7 @@ class Connections:
         for each in sockets:
             if each.is_listener:
                 requests += [InFlight(inf)] * each.unread
-            elif waiting and each.is_waiting:
+            elif each.is_waiting and each.received_ms < quiet_s * 1000:
                 self._waited_s[each.inode] = now_s
                 # The time of the last received data would make a long upload look new.
                 requests.append(InFlight(each.sent_ms / 1000))

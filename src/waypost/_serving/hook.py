@@ -35,7 +35,8 @@ class Hook:
         refuse_eventlet()
         validate_service(name)
         self.settings = Settings(name, given(options), read_variables())
-        self.name, _ = self.settings.name_in_lane, self.settings.ready_port
+        self.settings.ready_port()  # The owner's thread could only log the error.
+        self.name = self.settings.name_in_lane
         self.is_in_code, self.meter = is_in_code, LoadMeter()
         self.on_served: Callable[[], object] = lambda: None
         self._target = self.new_target()  # It applies until a server starts.

@@ -1,4 +1,4 @@
-"""The life of an instance, which is the same for every kind of server. See ``Lifecycle.run``.
+"""The lifecycle of an instance, which is the same for every kind of server. See ``Lifecycle.run``.
 
 Problems with the registry never stop a server, and delay its shutdown only briefly.
 
@@ -36,7 +36,7 @@ from waypost._protocol.provider_wire import Drained
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState
 from waypost._serving.messages import InFlight
 from waypost._serving.ready_port import ReadyPort
-from waypost._serving.settings import CONFIRM_S, DRAIN_S, LINGER_S, STREAM_S, WARN_S, Settings
+from waypost._serving.settings import WARN_S, Settings
 from waypost._serving.sockets import Listening
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 from waypost.model import Instance
@@ -51,7 +51,7 @@ _STOP_LOOK_S: Final = 0.05
 """How often a stop counts the requests in flight. Each look prolongs a restart."""
 _PROGRESS_S: Final = 5.0
 """The interval between progress messages, which keeps a whole stop to a few lines."""
-_UPDATABLE: Final = {"version", "meta"}
+_UPDATABLE: Final = {"meta", "tags", "version", "weight", "zone"}
 """The arguments that can change without a new registration."""
 
 Ending = Literal["drain", "leave", "disconnect"]
@@ -59,7 +59,7 @@ Ending = Literal["drain", "leave", "disconnect"]
 
 
 class Server:
-    """A server as its lifecycle sees it. This class is one with a fixed address.
+    """A server as its lifecycle sees it. The base class is a server with a fixed address.
 
     Attributes:
         listening: The server's address, or None until it accepts requests.
@@ -125,7 +125,7 @@ def unfinished(requests: list[InFlight], elapsed_s: float, stream_s: float) -> i
     """Count the requests for which a stop that began ``elapsed_s`` ago still waits.
 
     A response gets ``stream_s`` from its beginning or from that of the stop, whichever is later.
-    Callers that ignore the drain may keep sending requests, which count only for as long.
+    Some callers ignore the drain, so a request that arrives after ``stream_s`` is not counted.
     """
     return sum(
         elapsed_s - each.age_s < stream_s and min(each.stream_s or 0, elapsed_s) < stream_s
@@ -220,7 +220,7 @@ class Lifecycle:
 
     def _open_ready_port(self) -> None:
         try:
-            if self._ready_port is None and (port := self._server.settings.ready_port):
+            if self._ready_port is None and (port := self._server.settings.ready_port()):
                 self._ready_port = ReadyPort.open(port, self.why_unready, self._ready_socket)
         except Invalid as error:
             self._warn_once(error.message)
@@ -255,10 +255,11 @@ class Lifecycle:
         client = {key: settings.get(key) for key in ("registry", "namespace", "registers")}
         before, self._wanted = self._wanted, arguments | client
         changed = {key for key in before | self._wanted if before.get(key) != self._wanted.get(key)}
-        if before and changed - {"meta"}:
+        is_update = self.registration is not None and changed <= _UPDATABLE & arguments.keys()
+        if before and changed and ("version" in changed or not is_update):
             self._stop_following()
             self.verdict = "unregistered"
-        if changed and self.registration is not None and changed <= _UPDATABLE:
+        if changed and self.registration is not None and is_update:
             await self.registration.update(**{key: arguments[key] for key in changed})
         elif changed:
             await self._leave()
@@ -285,7 +286,8 @@ class Lifecycle:
         try:
             self.registration = await request.start()
         except (Unavailable, Denied):
-            if "wait" not in arguments:  # The client itself does not retry a permanent instance.
+            # The client does not retry for a permanent instance. Do so, unless "wait" forbids it.
+            if "wait" not in arguments:
                 self._wanted = {}
             raise
         self._server.report_to(core, self.registration)
@@ -323,18 +325,14 @@ class Lifecycle:
     # Stopping
 
     async def _drain(self, stopped_s: float) -> None:
-        settings = self._server.settings
-        linger_s = settings.get("linger", LINGER_S)
+        server, settings = self._server, self._server.settings
         if (registration := self.registration) is not None:
-            confirm_s = min(settings.get("drain", DRAIN_S), CONFIRM_S)
-            is_last = await self._stop_new_calls(registration, confirm_s)
-            # Calls fail while the last instance drains, so it lingers only on request.
-            await asyncio.sleep(settings.get("linger", 0) if is_last else linger_s)
-        drain_s = settings.get("drain", DRAIN_S) + linger_s
-        # A long linger is meant for callers that send requests until its end.
-        stream_s = settings.get("drain", STREAM_S) + settings.get("linger", 0)
-        if self._server.listening is not None:
-            await self._wait_for_requests(stopped_s, drain_s, stream_s)
+            is_last = await self._stop_new_calls(registration, settings.confirm_s)
+            # Only the linger protects requests that cannot be seen.
+            is_last = is_last and await server.requests() is not None
+            await asyncio.sleep(settings.linger_s(is_last=is_last))
+        if server.listening is not None:
+            await self._wait_for_requests(stopped_s, settings.requests_s, settings.stream_s)
 
     async def _stop_new_calls(self, registration: Registration, confirm_s: float) -> bool:
         """Drain the instance. Return True if it is known to be the last one of its service."""

@@ -1,4 +1,4 @@
-"""Follows the lifespan events of an ASGI application, for a server that has no better sign."""
+"""Follows the lifespan events of an ASGI application, to notice its startup and its shutdown."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -57,13 +57,14 @@ class LoadMeter:
     Attributes:
         tally: The counts for the traffic reports, or None if the process reports no traffic. The
             owner of the instance adds its name, id and version.
-        running: The requests that have not ended, except for WebSockets.
+        running: The requests that have not ended, except for the ``websockets``.
         on_request: A function that is called once, when the next request begins.
     """
 
     def __init__(self) -> None:
         self.tally = Tally() if is_on(TRAFFIC_VARIABLE) else None
         self.running: set[MeasuredRequest] = set()
+        self.websockets: set[MeasuredRequest] = set()
         self.on_request: Callable[[], object] | None = None
         self.lane = ""
         """The lane of the instance, which also marks the requests that have no mark."""
@@ -102,7 +103,8 @@ class LoadMeter:
         now_ns = monotonic_ns()
         return [
             InFlight(
-                (now_ns - each.began_ns) / 1e9, each.streams_ns and (now_ns - each.streams_ns) / 1e9
+                (now_ns - each.began_ns) / 1e9,
+                each.responded_ns and (now_ns - each.responded_ns) / 1e9,
             )
             for each in self.running.copy()
         ]
@@ -129,7 +131,7 @@ class MeasuredRequest:
     A successful request makes as few calls as possible, because they are most of a hook's cost.
 
     Attributes:
-        streams_ns: The time at which the response began to stream, if it has.
+        responded_ns: The time at which the response began, if it has.
         has_response: Whether ``respond`` has been called.
         phase: How the request counts as load. "unweighed" is an open request that adds no load.
     """
@@ -145,7 +147,7 @@ class MeasuredRequest:
         "began_ns",
         "has_response",
         "phase",
-        "streams_ns",
+        "responded_ns",
     )
 
     def __init__(self, meter: LoadMeter, kind: RequestKind, is_load: bool = True) -> None:
@@ -156,7 +158,7 @@ class MeasuredRequest:
         self._latency_ns: int | None = None
         self._stream_key: AttemptKey | None = None
         self.has_response = self._is_overdue = False
-        self.streams_ns: int | None = None
+        self.responded_ns: int | None = None
         self.began_ns = now_ns = monotonic_ns()
         self._tally = None if kind == "probe" else meter.tally
         meter.running.add(self)
@@ -177,7 +179,7 @@ class MeasuredRequest:
         self._status = status
         elapsed_ns = monotonic_ns() - self.began_ns
         if not self.has_response:
-            self.has_response = True
+            self.has_response, self.responded_ns = True, self.began_ns + elapsed_ns
             if is_timed:
                 self._latency_ns = elapsed_ns
             if self.phase == "unweighed":
@@ -196,14 +198,15 @@ class MeasuredRequest:
     def note_upgrade(self) -> None:
         """Record that the request has become a WebSocket, for which a stop does not wait."""
         self.note_chunk()
-        self._meter.running.discard(self)
+        if self.phase != "ended":
+            self._meter.running.discard(self)
+            self._meter.websockets.add(self)
 
     @never_raises
     def _open_stream(self) -> None:
-        self.streams_ns = now_ns = monotonic_ns()
         if self._tally is not None and not self._status:
             self._stream_key = key = self._key("")
-            self._tally.open_stream(self, key, now_ns)
+            self._tally.open_stream(self, key, monotonic_ns())
 
     def _key(self, status: str) -> AttemptKey:
         return _key(self._kind, status, bucket_for(status, self._latency_ns))
@@ -226,6 +229,7 @@ class MeasuredRequest:
         phase, self.phase = self.phase, "ended"
         meter, status = self._meter, failure or self._status
         meter.running.discard(self)
+        meter.websockets.discard(self)
         if phase == "open":
             self._stop_clock(status)
         elif phase == "streaming":

@@ -45,6 +45,7 @@ class Report(msgspec.Struct, tag=True):
     """The load since the previous report, or None if the worker was idle."""
     counts: list[tuple[AttemptKey, int]] = []
     requests: list[InFlight] | None = None
+    has_websockets: bool = False
 
 
 class Active(msgspec.Struct, tag=True):

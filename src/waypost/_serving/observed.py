@@ -26,7 +26,7 @@ from waypost._protocol import wire
 from waypost._protocol.concealed import conceal, reveal
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._serving.channel import foreign_peer
-from waypost._serving.connections import Connections
+from waypost._serving.connections import FIRST_PAUSE_S, Connections, is_closed
 from waypost._serving.lifecycle import Server
 from waypost._serving.messages import InFlight, Poll, Report, State, decode_observation, encode
 from waypost._serving.processes import cpu_time, is_descendant
@@ -41,7 +41,7 @@ SETTLE_S: Final = 1.0
 REPLACEMENT_S: Final = 5.0
 """How long a server may have no working worker, so that it can replace all of them.
 
-An application that loads slowly gets twice the time that its first worker needed instead.
+While its port stays open, a slow application gets twice the time of its first start instead.
 """
 _POLLS_PER_LEASE: Final = 4
 """A freeze shows at the third poll after it, which must be within one lease."""
@@ -63,7 +63,7 @@ class Worker(asyncio.Protocol):
         self._is_authenticated = self._is_foreign = False
         self._timer: asyncio.TimerHandle | None = None
         self._silent_s, self._cpu_time = 0.0, -1.0
-        self.is_settled = self.is_frozen = False
+        self.is_settled = self.is_frozen = self.has_websockets = False
         self.requests: list[InFlight] | None = None
         self.has_responded = asyncio.Event()
         self.has_responded.set()
@@ -154,6 +154,7 @@ class Worker(asyncio.Protocol):
 
     def _take_report(self, report: Report) -> None:
         self.requests, self._silent_s, self._cpu_time = report.requests, 0.0, -1.0
+        self.has_websockets = report.has_websockets
         self.has_responded.set()
         if self.is_frozen:
             self.is_frozen = False
@@ -289,8 +290,7 @@ class ObservedServer(Server):
                 self._replacement.cancel()
             self._replacement, self._is_down = None, False
         elif self._replacement is None and self.listening is not None:
-            loop = asyncio.get_running_loop()
-            self._replacement = loop.call_later(self._replacement_s, self._note_down)
+            self._await_replacement(monotonic() + self._replacement_s)
         reasons = [each.state.why_unable for each in workers if not each.is_frozen]
         self.is_frozen = bool(workers) and not reasons
         why = "the server does not accept requests" if self._is_down else min(reasons, default="")
@@ -298,9 +298,15 @@ class ObservedServer(Server):
             log.error("Marking %s as critical, because %s.", self.settings.name, why)
         self.why_unable = why
 
-    def _note_down(self) -> None:
-        self._is_down = True
-        self.update()
+    def _await_replacement(self, until_s: float) -> None:
+        def look() -> None:
+            if monotonic() < until_s and self.listening and not is_closed(self.listening):
+                self._await_replacement(until_s)
+            else:
+                self._is_down = True
+                self.update()
+
+        self._replacement = asyncio.get_running_loop().call_later(REPLACEMENT_S, look)
 
     # Reports
 
@@ -319,7 +325,7 @@ class ObservedServer(Server):
         return Poll((instance.service, instance.host, instance.port), is_certain, self._is_stopping)
 
     def forward(self, worker: Worker, report: Report) -> None:
-        """Send a worker's report to the registry, and poll again when that wants the next one."""
+        """Send a report to the registry, and poll again at the interval that it requests."""
         if self._reports_to is None or worker not in self.selected:
             return
         traffic, instance = self._reports_to[0].traffic, self._reports_to[1].instance
@@ -360,10 +366,17 @@ class ObservedServer(Server):
                 requests += each.requests
             elif not each.is_frozen:
                 requests.append(InFlight(inf))
-        # A server with busy workers queues requests, which its hook does not see yet.
-        is_busy = any(each.stream_s is None for each in requests)
-        unseen = self._sockets.requests(self.listening, waiting=is_busy, pauses=False)
-        return requests + (unseen or [])
+        # A hook does not see the requests that a busy server queues, or an upload that the server
+        # buffers. The messages of a WebSocket or of gRPC would look like an upload.
+        if any(each.stream_s is None for each in requests):
+            quiet_s = inf
+        elif self.listening.protocol == "http" and not any(each.has_websockets for each in workers):
+            quiet_s = FIRST_PAUSE_S
+        else:
+            quiet_s = 0
+        return requests + (
+            self._sockets.requests(self.listening, quiet_s=quiet_s, pauses=False) or []
+        )
 
     async def stop(self) -> None:
         await self._poll_all()

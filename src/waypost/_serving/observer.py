@@ -1,4 +1,4 @@
-"""Tells the owner of an instance about one server in this process.
+"""Reports one server in this process to the owner of its instance.
 
 An observer has one thread, which sleeps until the owner polls it. If no ancestor process owns
 the instance, the observer also finds an owner among the workers, and delays SIGTERM for the drain.
@@ -225,7 +225,7 @@ class Observer:
             if report.load is None:  # The owner's next check finds a request that this misses.
                 meter.on_request = partial(self._send, Active())
         if poll.is_stopping:
-            report.requests = meter.in_flight()
+            report.requests, report.has_websockets = meter.in_flight(), bool(meter.websockets)
         return report
 
     def _take_report(self) -> Report:

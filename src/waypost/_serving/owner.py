@@ -21,7 +21,7 @@ from waypost._protocol.concealed import conceal, reveal
 from waypost._serving.channel import ChannelAddress, listen
 from waypost._serving.lifecycle import RESPONSE_TIMEOUT_S, Ending, Events, Lifecycle
 from waypost._serving.observed import ObservedServer
-from waypost._serving.settings import DRAIN_S, LINGER_S, LOOK_S, Settings
+from waypost._serving.settings import LOOK_S, Settings
 from waypost._serving.sockets import Listening, own_listener
 from waypost._serving.workers import SharedInstance, SoleWorker, join_workers, supervisor_id
 from waypost.errors import Unavailable
@@ -32,7 +32,7 @@ SIGNALS_APART_S: Final = 0.5
 A server signals all of its workers in quick succession, so half a second is enough.
 """
 _STOP_STEPS: Final = 5
-"""The number of times for which a stop may wait for an unreachable registry."""
+"""The number of steps in a stop that can each time out if the registry is unreachable."""
 
 
 class Owner(Events):
@@ -99,7 +99,7 @@ class Owner(Events):
 
 
 class Ownership:
-    """The part that this process has in one instance. Its observers share the object."""
+    """Finds or becomes the owner of one instance, for all observers of it in this process."""
 
     def __init__(self, settings: Settings, workers: SoleWorker) -> None:
         self._settings, self._workers = settings, workers
@@ -160,7 +160,7 @@ class Ownership:
 
     def _end(self, *, drain: bool) -> None:
         workers = self._workers
-        is_alone = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S * drain)
+        is_alone = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S if drain else 0)
         # The server may only be restarting this worker, as gunicorn does after max_requests.
         is_replaced = not drain and workers.is_shared and supervisor_id() is not None
         if not is_alone or is_replaced:
@@ -180,8 +180,7 @@ class Ownership:
 
 
 def _longest_stop_s(settings: Settings) -> float:
-    drain_s: float = settings.get("drain", DRAIN_S) + settings.get("linger", LINGER_S)
-    return drain_s + _STOP_STEPS * RESPONSE_TIMEOUT_S
+    return settings.requests_s + _STOP_STEPS * RESPONSE_TIMEOUT_S
 
 
 def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:

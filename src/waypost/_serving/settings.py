@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from waypost._client.lanes import name_in_lane
@@ -16,10 +17,10 @@ from waypost._client.variables import (
     is_on,
 )
 from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._protocol.concealed import conceal
+from waypost._protocol.concealed import conceal, reveal
 from waypost._serving.sockets import Listening
 from waypost.errors import Invalid
-from waypost.model import split_lane
+from waypost.model import lane_name, split_lane
 from waypost.model._limits import META_PAIRS_MAX
 
 DRAIN_S: Final = 25.0
@@ -56,13 +57,22 @@ _LIFECYCLE_KEYS: Final = ("drain", "linger", "namespace", "ready_port", "registe
 def read_variables() -> dict[str, Any]:
     """Return the settings in this process's environment, under the names of their options."""
     values: dict[str, Any] = {key: os.environ.get(name) for key, name in _VARIABLES.items()}
-    values["registry"] = conceal(values["registry"])
     return given(values) | ({} if is_on(REGISTER_VARIABLE) else {"registers": False})
 
 
 def given(options: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the options without a value, as in ``version=os.environ.get("VERSION")``."""
-    return {key: value for key, value in options.items() if value not in (None, "")}
+    values = {key: value for key, value in options.items() if value not in (None, "")}
+    if "registry" in values:
+        values["registry"] = conceal(_with_absolute_path(reveal(values["registry"])))
+    return values
+
+
+def _with_absolute_path(registry: str) -> str:
+    """Make "@FILE" valid for an owner that has another directory."""
+    return (
+        f"@{Path(registry[1:].strip()).absolute()}" if str(registry).startswith("@") else registry
+    )
 
 
 def service_of(name: str) -> str:
@@ -88,7 +98,8 @@ class Settings(NamedTuple):
         options = self.options | hook.options | _only(self.options, "port", "ready_port")
         # A program's own $WAYPOST may name a file that ends with one of its workers.
         variables = self.variables | hook.variables | _only(self.variables, "registry")
-        name = hook.name if split_lane(hook.name)[1] else self.name
+        lane = split_lane(hook.name)[1]
+        name = lane_name(service_of(self.name), lane) if lane else self.name
         return hook._replace(name=name, options=options, variables=variables)
 
     @property
@@ -97,14 +108,12 @@ class Settings(NamedTuple):
         has_lane = bool(split_lane(self.name)[1])
         return name_in_lane(self.name, self.options.get("lane") if has_lane else self.get("lane"))
 
-    @property
     def ready_port(self) -> int | None:
-        """The readiness port, if any. Raises ``Invalid`` if it cannot work."""
+        """Return the readiness port, if any. Raise ``Invalid`` if it cannot work."""
         if (value := self.get("ready_port")) is None:
             return None
-        if not (str(value).isdecimal() and 0 < int(value) < 65536) or int(value) == self.get(
-            "port"
-        ):
+        is_port = str(value).isdecimal() and 0 < int(value) < 65536
+        if not is_port or int(value) == self.get("port"):
             raise Invalid(
                 f"The readiness port cannot be {value!r}. Use a number from 1 to 65535 that is "
                 "not a port of the application.",
@@ -117,6 +126,25 @@ class Settings(NamedTuple):
                 field="checks",
             )
         return int(value)
+
+    def linger_s(self, *, is_last: bool = False) -> float:
+        """Return the linger time. Calls fail while the last instance drains, so it has none."""
+        return float(self.get("linger", 0 if is_last else LINGER_S))
+
+    @property
+    def confirm_s(self) -> float:
+        """How long a stop waits for consumers."""
+        return float(min(self.get("drain", DRAIN_S), CONFIRM_S))
+
+    @property
+    def requests_s(self) -> float:
+        """How long a stop waits for requests, from its beginning."""
+        return float(self.get("drain", DRAIN_S)) + self.linger_s()
+
+    @property
+    def stream_s(self) -> float:
+        """How long a stop waits for a stream. A chosen linger adds to it, and may be long."""
+        return float(self.get("drain", STREAM_S) + self.get("linger", 0))
 
     def advertised(self, listening: Listening) -> tuple[str | None, int]:
         """Return the address for consumers. Without a host, the client chooses one."""

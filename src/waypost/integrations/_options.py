@@ -79,7 +79,8 @@ class HookOptions(ServeOptions, total=False):
 
     Attributes:
         port: The port to register. Defaults to the port that the server listens on. It may belong
-            to a proxy or a port mapping. A server without a patch needs this option.
+            to a proxy or a port mapping. Without ``waypost run``, a server that has no patch needs
+            this option.
     """
 
     port: int
@@ -105,6 +106,10 @@ def validate_hook_options(options: HookOptions) -> None:
     validate_choice("health", details.get("health", "passing"), HEALTHS)
     validate_tags(details.get("tags", ()))
     validate_meta(details.get("meta"))
+    if "mcp" in details or "a2a" in details:
+        from waypost._protocol.mcp_a2a.descriptions import as_meta
+
+        as_meta(details.get("mcp"), details.get("a2a"))
     if any(is_readiness_url(each.http) for each in validate_checks(details.get("checks")) or ()):
         raise Invalid(REASONS["circular"], field="checks")
 

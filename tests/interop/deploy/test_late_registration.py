@@ -44,7 +44,7 @@ CASES = {
     "granian": ("granian late:app --port 8000 --interface asgi", ASGI, STARTING),
     "aiohttp": ("python late.py", AIOHTTP, STARTING),
     "sanic": ("sanic late:app --port 8000 --single-process", SANIC, STARTING),
-    "unhooked": ("waitress-serve --listen 127.0.0.1:8000 late:other", WSGI, "no supported server"),
+    "unhooked": ("waitress-serve --listen 127.0.0.1:8000 late:other", WSGI, "no patched server"),
     "unix": ("waitress-serve --unix-socket socket late:hooked", WSGI, "no TCP port"),
     "uwsgi": ("uwsgi --module late --http-socket :8000 --lazy-apps", WSGI + BLOCK, STARTING),
     "gunicorn": ("gunicorn shop.wsgi:app -c late.py -b 127.0.0.1:8000", GUNICORN, "no worker has"),

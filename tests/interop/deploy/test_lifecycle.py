@@ -1,4 +1,4 @@
-"""``waypost run`` gives every program the same life, on a secured registry."""
+"""``waypost run`` gives every program the same lifecycle, on a secured registry."""
 
 import asyncio
 import os
@@ -103,7 +103,7 @@ def processes_of(command: Process) -> list[psutil.Process]:
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-async def test_every_program_has_the_same_life(program: str, machine: Machine) -> None:
+async def test_every_program_has_the_same_lifecycle(program: str, machine: Machine) -> None:
     start, holding = machine.directory / "start", machine.directory / "holding"
     start.unlink()
     with machine.run(program) as command:
@@ -180,3 +180,21 @@ async def test_workers_do_not_connect_to_the_registry(machine: Machine) -> None:
 
         sockets = [each for one in processes_of(command) for each in one.net_connections("tcp")]
         assert {each.laddr.port for each in sockets} == {machine.port}
+
+
+async def test_stop_waits_for_an_upload_that_the_server_buffers(machine: Machine) -> None:
+    """Waitress 3.0.2 calls the application only after it has the whole body."""
+
+    async def body() -> AsyncIterator[bytes]:
+        yield b"data"
+        command.send_signal(signal.SIGTERM)
+        while command.is_running and "Waiting up to" not in command.err:
+            yield b"data"
+            await asyncio.sleep(0.1)
+
+    with machine.run("waitress") as command:
+        await wait_until(machine.is_ready, "the program is ready")
+        async with httpx.AsyncClient() as client:
+            assert (
+                await client.post(f"http://127.0.0.1:{machine.port}", content=body())
+            ).text == "ok"

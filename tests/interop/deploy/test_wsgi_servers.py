@@ -131,7 +131,7 @@ async def test_running_request_finishes_after_the_drain(command: str) -> None:
 
         assert [change.kind for change in seen] == ["up", "changed", "down"]
         assert seen[1].record.health == "draining"
-        assert await response == (200, "0")
+        assert await response == (200, "1")
         await stopping
         assert ("stopped by its own handler" in replicas.log) == ("gevent" in command)
 

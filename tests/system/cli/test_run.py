@@ -246,3 +246,9 @@ def test_program_starts_before_the_client_is_imported(cli: Cli) -> None:
     result = cli.spawn("run", "--", sys.executable, "-c", code, "run", "web", "--", "true")
 
     assert {"click", "asyncio", "ssl"} & set(result.err.split()) == {"click"}
+
+
+def test_published_port_waits_for_a_slow_program(cli: Cli) -> None:
+    options = "--host", "published.invalid", "--port", "1"
+    with cli.start("run", "slow", *options, "--", "sleep", "600", server="127.0.0.1:1") as process:
+        process.wait_for_stderr("because it has not opened a TCP port")

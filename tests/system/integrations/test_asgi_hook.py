@@ -116,5 +116,5 @@ outer.mount("/api", waypost.asgi.registered(Starlette(), "orders"))
 uvicorn.run(outer, port=0, log_level="error")
 """
     with Process([sys.executable, "-c", program]) as server:
-        server.wait_for_stderr("orders is not registered, because no supported server")
+        server.wait_for_stderr("orders is not registered, because no patched server")
         server.wait_for_stderr("shop is not registered, because the registry's")

@@ -8,7 +8,7 @@ import pytest
 from tests.support.hooks import hooked_server
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._serving import lifecycle
+from waypost._serving import settings
 
 LINGER_S = 0.123
 
@@ -31,7 +31,7 @@ async def test_hook_waits_only_beside_a_usable_instance(
         confirmed.append(service)
         return 1, 0
 
-    monkeypatch.setattr(lifecycle, "LINGER_S", LINGER_S)
+    monkeypatch.setattr(settings, "LINGER_S", LINGER_S)
     confirmed, sleeps = list[str](), list[float]()
     async with running_server() as node, hooked_server(node.native_address, **options) as hook:
         node.node.observers.watches.relays.append(confirm)

@@ -108,3 +108,14 @@ def test_open_streams_add_no_response_time_and_little_load() -> None:
     assert report is not None
     assert report.open_s == 0
     assert 1 < report.open < 5
+
+
+def test_response_streams_from_its_headers_and_a_websocket_is_not_in_flight() -> None:
+    request = MeasuredRequest(meter := LoadMeter(), "call")
+    assert [each.stream_s for each in meter.in_flight()] == [None]
+    request.respond("")
+    assert meter.in_flight()[0].stream_s is not None
+    request.note_upgrade()
+    assert not meter.in_flight()
+    request.end()
+    assert not meter.websockets

@@ -83,7 +83,7 @@ class _RunCommand(click.Command):
     default="500ms",
     show_default=True,
     help="The minimum time that the program keeps running after the drain, to serve "
-    "clients that poll (see docs/how-to/instances.md).",
+    "clients that poll (see docs/how-to/instances.md). The last instance skips the default.",
 )
 @click.option(
     "--stop-signal",
@@ -155,7 +155,7 @@ def run(
     if name is None:
         return _replace(command, env)
     settings = settings_of(name, options)
-    if load_from:  # The streams of a model server end.
+    if load_from:  # The streams of a model server end, so they get the whole drain.
         settings.options.setdefault("drain", DRAIN_S)
     number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
     return _supervise(command, env, settings, number, load_from)
@@ -169,7 +169,7 @@ def _supervise(
     load_from: str,
 ) -> int:
     """Run the program as a child, keep it registered, and return its exit code."""
-    ready_socket = open_ready_port(port) if (port := settings.ready_port) else None
+    ready_socket = open_ready_port(port) if (port := settings.ready_port()) else None
     os.environ.pop(READY_PORT_VARIABLE, None)
     listener, address = channel.listen()
     env |= {"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name}
@@ -192,10 +192,9 @@ def _supervise(
         start: Start = partial(child.follow_program, supervisor)
     log_warnings()
     server = ProgramServer(settings, listener, address.secret, load_from)
-    try:
-        program = asyncio.run(RunCommand(server, ready_socket, stop_signal).run(start))
-    except OSError as error:
-        return child.report_failed_start(command[0], error)
+    program = asyncio.run(RunCommand(server, ready_socket, stop_signal).run(start))
+    if isinstance(program, OSError):
+        return child.report_failed_start(command[0], program)
     if sys.platform != "win32" and (status := program.ended.result()) < 0:
         die_of(-status)  # Shells and systemd treat an exit code differently.
     return program.exit_code

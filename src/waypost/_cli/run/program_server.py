@@ -46,6 +46,7 @@ _SCAN_S_MAX: Final = 60.0
 """The longest time between two searches for further ports, each of which reads all processes."""
 _CONNECT_S: Final = 0.5
 """The timeout for a connection to the program's port, which is on this machine."""
+_NO_PORT: Final = "it has not opened a TCP port."
 _OTHER_PORTS_MAX: Final = 10
 """The number of other ports to name, which keeps the metadata short."""
 
@@ -68,6 +69,8 @@ class ProgramServer(ObservedServer):
         self._clues: tuple[Listening | None, int | None, bool] | None = None
         """The stated address, the chosen port, and whether a hooked server is starting."""
         self._was_port_open: bool | None = None
+        self._is_hidden = False
+        """Whether the chosen port was found without any socket of the program."""
         self._candidate = Listening("", 0)
         self._metrics = ModelMetrics(load_from, lambda: self._candidate) if load_from else None
         self._reporting: asyncio.Task[None] | None = None
@@ -103,17 +106,21 @@ class ProgramServer(ObservedServer):
         self, stated: Listening | None, port: int | None, is_starting: bool
     ) -> None:
         if is_starting:
-            self.why_waiting = STARTING.format(self.in_phase("starting")[0].state.library)
-            # The hook should state the address, but its patch may not fit this server's version.
-            await asyncio.sleep(WARN_S)
+            starting = self.in_phase("starting")[0]
+            self.why_waiting = STARTING.format(starting.state.library)
+            if port is None or not starting.ports or port in starting.ports:
+                # The hook should state the address, unless its patch does not fit this version.
+                await asyncio.sleep(WARN_S)
         while True:
             while self._found is None:
+                self._is_hidden = False
                 result = await (self._find_port(stated, port) if port else self._guess(stated))
                 if isinstance(result, str):
                     self.why_waiting = self.why_waiting if is_starting else result
-                    await asyncio.sleep(_GUESS_S if self._is_late else _PROBE_S)
+                    await asyncio.sleep(_GUESS_S if self._is_late or is_starting else _PROBE_S)
                     continue
-                await asyncio.sleep(_GUESS_S * is_starting)  # The hook's message may be on its way.
+                if is_starting:  # The hook's message may be on its way.
+                    await asyncio.sleep(_GUESS_S)
                 self._candidate = result
                 if self._metrics is not None:
                     self.why_waiting = "it has not loaded its model."
@@ -142,55 +149,58 @@ class ProgramServer(ObservedServer):
             return f"it has the ports {', '.join(map(str, ports))}. Choose one with --port."
         if addresses and addresses == before and await accepts(found := preferred(addresses)):
             return found
-        return (
-            UNIX_ONLY
-            if stated
-            else "no TCP port was found. Unless it is still starting, pass --port."
-        )
+        return UNIX_ONLY if stated else f"{_NO_PORT} Unless it is still starting, pass --port."
 
     async def _find_port(self, stated: Listening | None, port: int) -> Listening | str:
         """Return the address that serves the chosen port, or the reason why there is none."""
         if stated is not None and stated.port == port:
             return stated
-        outer = Listening(self.settings.get("host", ""), port)
+        host = self.settings.get("host", "")
+        is_published = bool(host) and not await _is_here(host)
+        local = Listening("" if is_published else host, port)
         why = (
-            f"nothing accepts connections at {join_host_port(outer.host or 'localhost', port)}. "
-            "Check --port. For a published port, also set $WAYPOST_INSTANCE_HOST."
+            f"nothing accepts connections at {join_host_port(local.host or 'localhost', port)}. "
+            "Check --port. A published port needs the published host in $WAYPOST_INSTANCE_HOST."
         )
-        is_published = bool(outer.host) and not await _is_here(outer.host)
-        is_open = not is_published and await accepts(outer)
+        is_open = await accepts(local)
         if self._was_port_open is None:
-            self._was_port_open = is_open
+            self._was_port_open = is_open and not is_closed(local)  # A UDP port is no proxy's.
         addresses = await self._open_addresses(stated)
         inner = preferred(addresses, port) if addresses else None
         if inner is not None and inner.port == port:
             return inner if is_open or await accepts(inner) else why
-        if not (is_open or is_published):
-            return why
-        if stated is not None or (inner is not None and await accepts(inner)):
-            return stated or inner or why
+        if is_open or is_published:
+            if stated is not None:
+                return stated
+            if inner is not None and await accepts(inner):
+                return inner
         # The socket may be hidden from us, as that of a container is. A port that was open from the
         # beginning more likely belongs to a proxy, whose server is still starting.
-        is_due = self._is_late or (is_open and not self._was_port_open)
-        return Listening("", port) if is_due and not self.in_phase("starting") else why
+        if is_open and (self._is_late or not self._was_port_open) and not self.in_phase("starting"):
+            self._is_hidden = True
+            return Listening("", port)
+        return _NO_PORT if is_open or is_published else why
 
     async def _open_addresses(self, stated: Listening | None) -> set[Listening]:
         # A look is slow on a machine with many sockets, and must not delay a hook or a signal.
         addresses = await asyncio.to_thread(lambda: listeners_of(descendants()))
         if stated is None and self._found is None and (starting := self.in_phase("starting")):
-            return {each for each in addresses if each.port in starting[0].ports}
+            expected = {*starting[0].ports, self.settings.get("port")}
+            return {each for each in addresses if each.port in expected}
         return addresses
 
     async def _follow(self, found: Listening, stated: Listening | None, port: int | None) -> None:
-        """Return when the server has closed its socket, or has opened the chosen port."""
+        """Return when the server has closed its socket, or has opened a better one."""
+        is_certain = not self._is_hidden and (found.port == port if port else found == stated)
         is_visible, pause_s, scan_s = not is_closed(found), _WATCH_S, 0.0
         while True:
             await asyncio.sleep(_WATCH_S)
             if is_visible and is_closed(found):
                 return
-            if found.port != port and (port or found != stated) and monotonic() >= scan_s:
+            if not is_certain and monotonic() >= scan_s:
                 pause_s, scan_s = min(1.2 * pause_s, _SCAN_S_MAX), monotonic() + pause_s
-                if port in (ports := {each.port for each in await self._open_addresses(stated)}):
+                ports = {each.port for each in await self._open_addresses(stated)}
+                if port in ports or (ports and self._is_hidden):
                     return
                 self._note_other_ports(found, ports)
 

@@ -134,9 +134,12 @@ class RunCommand(_Command):
         self._is_program_stopping = False
         server.stop_program = self._stop_program
 
-    async def run(self, start: Start) -> child.Program:
-        """Return the program after it has ended, or raise ``OSError`` if it cannot be run."""
-        program = self._program = await start(self._is_replaced)
+    async def run(self, start: Start) -> child.Program | OSError:
+        """Return the program after it has ended, or the error if it cannot be run."""
+        try:
+            program = self._program = await start(self._is_replaced)
+        except OSError as error:
+            return error
         ends = {*signals.STOP, self._stop_signal or signal.SIGTERM}
         signals.on_signals(ends, self._on_signal)
         program.pass_signals_on(but=ends)

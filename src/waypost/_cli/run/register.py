@@ -113,7 +113,7 @@ def register(name: str, **options: Any) -> int | None:
 
     settings = settings_of(name, options)
     settings.options.update(wait=0, linger=0)  # The server outlives this command.
-    ready_socket = open_ready_port(port) if (port := settings.ready_port) else None
+    ready_socket = open_ready_port(port) if (port := settings.ready_port()) else None
     log_warnings()
     return run(
         RegisterCommand(settings, ready_socket).run(), f"register {name!r}", options["server"]

@@ -51,9 +51,8 @@ def _observe(app: Any, hook: Hook) -> None:
     def starting(instance: Any, **_: object) -> None:
         if instance.app is app and not observers:
             observers.append(observer := Observer(hook, "Celery"))
-            observer.hold_signal = lambda: (
-                None
-            )  # The broker holds the tasks, so no drain is needed.
+            # The broker holds the tasks, so the worker needs no drain.
+            observer.hold_signal = lambda: None
 
     def ready(sender: Any, **_: object) -> None:
         starting(sender)  # An embedded worker sends no earlier signal.

@@ -129,7 +129,7 @@ def _automatic_hook(name: str, library: str) -> Hook | None:
 
 @contextmanager
 def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
-    """Tell ``waypost run`` which server to expect, before the application is imported.
+    """Announce a server to ``waypost run``, before the application is imported.
 
     The command would otherwise register a port that the import opens, such as one for metrics.
     """

@@ -1,8 +1,11 @@
 """Patches hypercorn, whose workers stop on an event of their parent instead of a signal."""
 
+import signal
 from contextlib import closing
 from contextvars import ContextVar
+from functools import partial
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any, Final
 
 from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
@@ -51,7 +54,15 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
         "hypercorn", wrapper.app, MeasuredWsgi if is_wsgi else MeasuredAsgi, _configured(config)
     )
 
-    trigger = kwargs.get("shutdown_trigger")
+    trigger: Any = kwargs.get("shutdown_trigger")
+    is_worker = (
+        getattr(trigger, "func", None)
+        is import_module("hypercorn.utils").check_multiprocess_shutdown_event
+    )
+    if is_worker and observed.observers:
+        trigger = _with_sigterm(trigger)
+        for each in observed.observers:
+            each.hold_signal = lambda: None
 
     async def until_drained() -> None:
         await trigger()
@@ -63,6 +74,13 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     _current.set((observed, _addresses(sockets) if sockets else []))
     with closing(observed):
         await wrapped(*args, **kwargs)
+
+
+def _with_sigterm(trigger: Any) -> Any:
+    """Let SIGTERM stop a worker gracefully. The parent sends it if another worker is killed."""
+    (event, sleep), received = trigger.args, list[int]()
+    signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
+    return partial(trigger.func, SimpleNamespace(is_set=lambda: received or event.is_set()), sleep)
 
 
 async def _wait_for_shutdown(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:

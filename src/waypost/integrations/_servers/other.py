@@ -6,6 +6,7 @@ or until a server starts the application with ASGI's lifespan protocol.
 """
 
 import os
+import sys
 from typing import Any, Final
 
 from waypost._client.forks import running_uwsgi
@@ -118,11 +119,14 @@ class AppHook(Hook):
         else:
             return
         warn(
-            f"{self.name} is not registered, because no supported server runs its application. "
+            f"{self.name} is not registered, because no patched server runs its application. "
             f"Serve the object that the hook returns, and do not mount it. If port {min(ports)} "
             f"serves it, pass port={min(ports)} to the hook, or use 'waypost run'."
         )
 
 
 def _is_unshared(listening: Listening | None) -> bool:
-    return listening is not None and listening not in listeners_of(descendants())
+    """Return False for a socket that a server shares with its workers, which may be loading."""
+    if listening is None or "gunicorn.arbiter" in sys.modules:  # Its master may be hidden from us.
+        return False
+    return listening not in listeners_of([os.getppid(), *descendants()])
