@@ -123,6 +123,8 @@ def test_option_wins_over_the_hook_and_that_over_an_open_port(
 
         (instance,) = registry.resolve(name).instances
         assert (instance.port == int(port)) == has_option
+        if not has_option:
+            process.wait_for_stderr(f"also listens on {port}.")
 
 
 def test_port_that_an_import_opens_is_not_registered(cli: Cli, server: str, tmp_path: Path) -> None:

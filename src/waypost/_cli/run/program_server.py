@@ -94,12 +94,11 @@ class ProgramServer(ObservedServer):
                 self._search.cancel()
             self._clues, self._search = clues, None
             if is_stated and (self._metrics is None or self.listening == stated):
-                self._found = stated
-            else:
+                self._found, self._is_hidden = stated, False
+            if self._found is None or not (is_stated and port):
                 self._search = start_task("search", partial(self._keep_searching, *clues))
-        if is_stated and stated is not None:
-            others = (each for each in self.in_phase("serving") if stated.port not in each.ports)
-            self._note_other_ports(stated, {port for each in others for port in each.ports})
+        if self._found not in (None, self.listening):
+            self.other_ports = ()
         return self._found
 
     async def _keep_searching(
@@ -191,21 +190,23 @@ class ProgramServer(ObservedServer):
 
     async def _follow(self, found: Listening, stated: Listening | None, port: int | None) -> None:
         """Return when the server has closed its socket, or has opened a better one."""
-        is_certain = not self._is_hidden and (found.port == port if port else found == stated)
+        # A hook that the command has added may belong to a helper, such as a metrics exporter.
+        is_in_code = found == stated and any(each.state.is_in_code for each in self.selected)
+        is_certain = found.port == port if port else is_in_code or found.port == PLACEHOLDER_PORT
         is_visible, pause_s, scan_s = not is_closed(found), _WATCH_S, 0.0
         while True:
             await asyncio.sleep(_WATCH_S)
             if is_visible and is_closed(found):
                 return
-            if not is_certain and monotonic() >= scan_s:
-                pause_s, scan_s = min(1.2 * pause_s, _SCAN_S_MAX), monotonic() + pause_s
+            if (self._is_hidden or not is_certain) and monotonic() >= scan_s:
+                pause_s, scan_s = min(2 * pause_s, _SCAN_S_MAX), monotonic() + pause_s
                 ports = {each.port for each in await self._open_addresses(stated)}
                 if port in ports or (ports and self._is_hidden):
                     return
                 self._note_other_ports(found, ports)
 
     def _note_other_ports(self, found: Listening, ports: set[int]) -> None:
-        others = tuple(sorted(ports - {found.port, PLACEHOLDER_PORT})[:_OTHER_PORTS_MAX])
+        others = tuple(sorted(ports - {found.port})[:_OTHER_PORTS_MAX])
         if "port" in self.settings.options:
             others = ()
         if others and not self.other_ports:
