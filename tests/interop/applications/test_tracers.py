@@ -30,7 +30,8 @@ ENV = {
 }
 SERVERS = {
     "fastapi": ("FastAPI()", "uvicorn plain_apps:app --port PORT"),
-    "flask": ("Flask('app')", f"{GUNICORN}:app --threads 4"),
+    # Under ddtrace 4.16, the control socket of gunicorn 27 logs a traceback even without Waypost.
+    "flask": ("Flask('app')", f"{GUNICORN}:app --threads 4 --no-control-socket"),
 }
 TRACERS = {
     "opentelemetry-instrument": """

@@ -135,8 +135,15 @@ def install_wheel(folder: Path) -> Path:
     """Install a copy of the project that has a recorded commit, as the sdist has."""
     source, target = folder / "source", folder / "packages"
     shutil.copytree(ROOT / "src/waypost", source / "src/waypost")
-    for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
+    for name in (
+        "pyproject.toml",
+        "setup.py",
+        "MANIFEST.in",
+        "README.md",
+        "LICENSE",
+        "src/waypost.pth",
+    ):
+        shutil.copy(ROOT / name, source / name)
     (source / "src/waypost/_protocol/commit.txt").write_text("1a2b3c4d\n")
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", target]
     with allow_downloads():
