@@ -43,7 +43,7 @@ from waypost.model import Instance
 
 log = SafeLogger("waypost.integrations")
 
-RESPONSE_TIMEOUT_S: Final = 1.0
+RESPONSE_TIMEOUT_S: Final = 1.5
 """How long a stop waits for a sign of the registry, so that an outage barely delays it."""
 _PENDING_LOOK_S, _READY_LOOK_S = 0.5, 5.0
 """How often to look for a refusal and for the end of an outage. A ready instance only logs them."""

@@ -112,12 +112,12 @@ async def test_every_program_has_the_same_lifecycle(program: str, machine: Machi
         start.touch()
         await wait_until(machine.is_ready, "the program is ready")
         assert [each.instance.port for each in machine.records] == [machine.port]
-        assert ("It found" in command.err) == (program != "node")
 
         processes_of(command)[0].kill()
         await wait_until(lambda: not command.is_running, "the command has ended")
         assert (command.wait().code, machine.records) == (-signal.SIGKILL, [])
         assert "Deregistered, because the program was killed" in command.err
+        assert ("It found" in command.err) == (program != "node")
 
     machine.env["WAYPOST_INSTANCE_HOST"] = PUBLISHED_HOST
     async with (

@@ -110,6 +110,8 @@ class AppHook(Hook):
             before = listening
 
     def _warn(self) -> None:
+        if "pytest" in sys.modules:  # Tests import the application, and run other servers.
+            return
         # A server may bind its socket late, and a script never does.
         for doublings in range(_WARNING_LOOKS):
             if self._has_server.wait(WARN_S * 2**doublings):
