@@ -13,7 +13,7 @@ from typing import Any, TypeVar, Unpack, cast
 from waypost._serving.hook import hooks_in
 from waypost._serving.lifespan import follow_lifespan
 from waypost._serving.measured_apps import AppWrapper, MeasuredAsgi, is_callable_with
-from waypost.integrations._options import HookOptions, conceal_registry
+from waypost.integrations._options import HookOptions, check_options, conceal_registry
 from waypost.integrations._servers.other import AppHook, declare
 
 __all__ = ["HookOptions", "registered"]
@@ -42,6 +42,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: ``app`` is not an ASGI application, or an option is unknown.
     """
     conceal_registry(options)
+    check_options(options, HookOptions.__annotations__)
     if not is_callable_with(app, "scope", "receive", "send"):
         raise TypeError(
             f"{app!r} is not an ASGI application. Pass the application itself instead of its "

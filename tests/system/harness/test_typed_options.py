@@ -89,7 +89,7 @@ def test_hook_error_suggests_the_nearest_option() -> None:
 def test_hook_options_match_the_arguments_of_register() -> None:
     options = get_type_hints(waypost.asgi.HookOptions)
     arguments = get_type_hints(waypost.Registry.register)
-    del options["registry"], options["drain"], options["linger"]
+    del options["registry"], options["drain"], options["linger"], options["ready_port"]
     del arguments["service"], arguments["return"]
 
     assert options == arguments

@@ -36,7 +36,7 @@ def hooked_server(name: str, port: int, registry: str, strays: list[str]) -> Any
     async def app(scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "http":
             wanted = (await receive())["body"].decode()
-            if scope["method"] == "POST" and wanted != name:  # Other hooks may probe the port.
+            if wanted != name:
                 strays.append(f"{name} received a call for {wanted}")
             await send({"type": "http.response.start", "status": 200, "headers": []})
             await send({"type": "http.response.body", "body": name.encode()})

@@ -29,7 +29,7 @@ def _serve(framework: str, field: str, wrapped: Any, server: Any, args: Any, kwa
     addresses = addresses_of([server.socket], getattr(server, "ssl_context", None))
     with closing(Observed(library, app, MeasuredWsgi, addresses)) as observed:
         setattr(server, field, observed.app)
-        observed.serve(addresses)
+        observed.serve(addresses, is_async=False)
         return wrapped(*args, **kwargs)
 
 

@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, Final
 
+from waypost._client.application import never_raises
 from waypost._serving.channel import parent_owners
 from waypost._serving.hook import Hook, hooks_in
 from waypost._serving.messages import State
@@ -78,22 +79,21 @@ class Observed:
         self.app, self.observers = app, list[Observer]()
         own = hooks_in(app) if declared or automatic else []
         by_name = {service_of(each.name): each for each in reversed(own)}
-        ports = {each.port for each in addresses}
-        missing = [each for each in declared if each.settings.get("port") in ports]
         for name in automatic:
             if service_of(name) not in by_name and (hook := _automatic_hook(name, library)):
                 self.app, by_name[service_of(name)] = add_hook(self.app, hook), hook
-        by_name = {service_of(each.name): each for each in missing} | by_name
         for each in declared:
             if service_of(each.name) in by_name:
                 each.on_served()
         if not is_called_by_test_client():
             self.observers = [Observer(each, library, addresses) for each in by_name.values()]
 
-    def serve(self, addresses: Sequence[Listening]) -> None:
-        """Report that the server accepts requests. Call this on its event loop, if it has one."""
+    @never_raises
+    def serve(self, addresses: Sequence[Listening], *, is_async: bool = True) -> None:
+        """Report that the server accepts requests. If it is async, call this on its event loop."""
         for each in self.observers if addresses else ():
-            each.serve(addresses, running_loop())
+            # A loop that starts a blocking server, as in a notebook, does not serve its requests.
+            each.serve(addresses, running_loop() if is_async else None)
 
     async def leave(self, *, drain: bool = False) -> None:
         """Call ``Observer.leave`` without blocking the event loop."""
@@ -150,10 +150,12 @@ def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
 def running_loop() -> CallSoon | None:
     """Return the function with which other threads reach the running asyncio or Trio loop."""
     call_soon: CallSoon | None = None
-    with suppress(KeyError, RuntimeError):
-        call_soon = sys.modules["asyncio"].get_running_loop().call_soon_threadsafe
-    with suppress(KeyError, RuntimeError):
-        call_soon = call_soon or sys.modules["trio"].lowlevel.current_trio_token().run_sync_soon
+    with suppress(RuntimeError):
+        if asyncio := sys.modules.get("asyncio"):
+            call_soon = asyncio.get_running_loop().call_soon_threadsafe
+    with suppress(RuntimeError):
+        if call_soon is None and (trio := sys.modules.get("trio.lowlevel")):
+            call_soon = trio.current_trio_token().run_sync_soon
     return call_soon
 
 

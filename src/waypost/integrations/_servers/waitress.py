@@ -16,7 +16,7 @@ def install(module: Any) -> None:
         with closing(Observed("waitress", app, MeasuredWsgi, addresses)) as observed:
             for each in listeners:
                 each.application = observed.app
-            observed.serve(addresses)
+            observed.serve(addresses, is_async=False)
             return wrapped(*args, **kwargs)
 
     wrap(module, "BaseWSGIServer.run", run)
