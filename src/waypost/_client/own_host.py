@@ -142,6 +142,17 @@ def warn_about_loopback(host: str, port: int) -> None:
     )
 
 
+def warn_about_translation(host: str, port: int) -> None:
+    """Log that the registry sees this machine at another address than its own."""
+    log.warning(
+        "Port %d is registered at %s, but the registry sees another address, as it does for a "
+        "container behind NAT. If consumers cannot connect, set $WAYPOST_INSTANCE_HOST and --port, "
+        "or host= and port=, to the published address.",
+        port,
+        host,
+    )
+
+
 def _accepts(host: str, port: int) -> bool:
     # Gevent's sockets would resolve the address on a thread pool, which can crash at exit.
     with suppress(OSError), closing(_socket.socket(address_family(host))) as probe:

@@ -22,7 +22,12 @@ from waypost._client.connection import Connection
 from waypost._client.crashes import crash_at_exit
 from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, DesiredState, Due, error_of
 from waypost._client.live_views import LiveViews
-from waypost._client.own_host import current_host, default_id, warn_about_loopback
+from waypost._client.own_host import (
+    current_host,
+    default_id,
+    warn_about_loopback,
+    warn_about_translation,
+)
 from waypost._client.request_sender import RequestSender
 from waypost._client.tasks import start_task
 from waypost._client.thread import ClientLoop
@@ -50,6 +55,8 @@ There are two attempts, because many programs register just before they start li
 """
 VERIFY_PAUSE_S: Final = 1.0
 """How long to skip these attempts if the node has no room. It limits its tests per second."""
+_SEEN_ELSEWHERE: Final = "for a registration from"
+"""The words with which a node refuses to test an address other than the one that it sees."""
 ATTEMPTS_PER_LEASE: Final = 3
 """The minimum number of reconnection attempts within one session TTL.
 
@@ -289,6 +296,9 @@ class ClientSession:
                 )
             except WaypostError as error:
                 log.debug("Could not verify that %s is reachable. %s", instance.id, error)
+                is_own = connection is not None and instance.host == connection.local_host
+                if desired.has_default_host and is_own and _SEEN_ELSEWHERE in error.message:
+                    warn_about_translation(instance.host, instance.port)
                 return
             if verified.reachable:
                 return

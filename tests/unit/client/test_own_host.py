@@ -120,3 +120,19 @@ def test_public_host_name_works_with_one_loopback_address(
         assert own_host.default_host(connection, port) == "127.0.0.1"
         with socket.create_server(("127.0.0.3", port)):
             assert own_host.default_host(connection, port) == "node.invalid"
+
+
+async def test_address_behind_nat_is_reported(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Connection, "local_host", "127.0.0.5")  # The node sees 127.0.0.1.
+    async with (
+        running_server() as node,
+        waypost.connect(node.native_address, cache_dir=None) as client,
+    ):
+        monkeypatch.setattr(
+            node.features.reachability._dialer.allowed, "judge", lambda _: "registrant"
+        )
+        await client.register("orders", port=8000)
+
+        await wait_until(lambda: "behind NAT" in caplog.text, "the warning is logged")
