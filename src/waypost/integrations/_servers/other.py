@@ -99,8 +99,8 @@ class AppHook(Hook):
         while not self._has_server.wait(pause_s):
             listening = own_listener(self.settings.get("port"))
             # By the second look, a patched server has started, or has passed its socket to workers.
-            is_new = listening == before and not self._observer and _is_unshared(listening)
-            if self._has_server.is_set:
+            is_new = listening is not None and listening == before and not self._observer
+            if (is_new and not _is_unshared(listening)) or self._has_server.is_set:
                 return
             if listening is None:
                 self._close()
@@ -116,10 +116,13 @@ class AppHook(Hook):
         for doublings in range(_WARNING_LOOKS):
             if self._has_server.wait(WARN_S * 2**doublings):
                 return
-            if ports := [each.port for each in listeners_of([os.getpid()]) if _is_unshared(each)]:
+            if addresses := listeners_of([os.getpid()]):
                 break
         else:
             return
+        if not all(map(_is_unshared, addresses)):
+            return
+        ports = [each.port for each in addresses]
         warn(
             f"{self.name} is not registered, because no patched server runs its application. "
             f"Serve the object that the hook returns, and do not mount it. If port {min(ports)} "

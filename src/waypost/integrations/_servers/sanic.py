@@ -1,6 +1,7 @@
 """Registers a Sanic application that runs on Sanic's own server, which does not use ASGI."""
 
 from functools import partial
+from time import monotonic
 from typing import Any, Final
 
 from sanic import HTTPResponse
@@ -34,6 +35,11 @@ _LAST: Final = -_FIRST
 Sanic reverses the order at shutdown, so the drain precedes the application's cleanup.
 """
 
+_STARTING: Final = (None, "IDLE", "STARTING", "STARTED")
+"""The states of a worker that has not finished its startup."""
+_MANAGER_S: Final = 0.2
+"""Twice the interval at which the manager looks at the states of its workers."""
+
 _observers: Final[dict[Hook, Observer]] = {}
 _running: Final[dict[tuple[Hook, int], MeasuredRequest]] = {}
 
@@ -43,9 +49,14 @@ def add_listeners(app: Any, hook: Hook) -> None:
     app.on_response(partial(_responding, hook))
     app.add_signal(partial(_websocket_opened, hook), "websocket.handler.before")
     app.add_signal(partial(_websocket_failed, hook), "websocket.handler.exception")
+    app.register_listener(partial(_managing, hook), "main_process_start")
     app.register_listener(partial(_starting, hook), "before_server_start", priority=_FIRST)
     app.register_listener(partial(_started, hook), "after_server_start", priority=_LAST)
     app.register_listener(partial(_stopping, hook), "before_server_stop", priority=_LAST)
+
+
+async def _managing(hook: Hook, _app: Any) -> None:
+    hook.on_served()  # The main process holds the socket, but only its workers serve.
 
 
 async def _starting(hook: Hook, app: Any) -> None:
@@ -56,10 +67,19 @@ async def _starting(hook: Hook, app: Any) -> None:
 
 
 async def _started(hook: Hook, app: Any) -> None:
-    if hook in _observers:
-        _observers[hook].serve(
-            [_address_of(each.settings) for each in app.state.server_info], running_loop()
-        )
+    pending_s = monotonic()
+
+    def has_started() -> bool:
+        # Sanic 25.12 can only stop cleanly once its manager has seen every worker start.
+        nonlocal pending_s
+        workers = app.m.workers.values() if hasattr(app, "multiplexer") else ()
+        if any(each.get("server") and each.get("state") in _STARTING for each in workers):
+            pending_s = monotonic()
+        return monotonic() > pending_s + _MANAGER_S
+
+    if (observer := _observers.get(hook)) is not None:
+        addresses = [_address_of(each.settings) for each in app.state.server_info]
+        observer.serve_when(has_started, partial(observer.serve, addresses, running_loop()))
 
 
 def _address_of(settings: dict[str, Any]) -> Listening:
