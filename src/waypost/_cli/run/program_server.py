@@ -142,7 +142,7 @@ class ProgramServer(ObservedServer):
         await asyncio.sleep(_GUESS_S)
         addresses = before and await self._open_addresses(stated)
         ports = sorted({each.port for each in addresses})
-        if self.listening in addresses:  # The server has restarted.
+        if self.listening and self.listening in addresses:  # The server has restarted.
             addresses = before = {self.listening}
         elif len(ports) > 1:
             return f"it has the ports {', '.join(map(str, ports))}. Choose one with --port."
