@@ -1,7 +1,6 @@
 """The names by which callers select a load-balancing policy."""
 
 from collections.abc import Callable, Mapping
-from typing import Literal
 
 from waypost._balance.custom import Custom, PolicyFunction
 from waypost._balance.least_response_time import LeastResponseTime
@@ -9,10 +8,9 @@ from waypost._balance.policy import Policy, Rng
 from waypost._balance.random import Random
 from waypost._balance.round_robin import RoundRobin
 from waypost._balance.weighted import Weighted
+from waypost._protocol.call_settings import PolicyName
 from waypost.errors import Invalid, did_you_mean
 
-PolicyName = Literal["affinity", "least_response_time", "random", "round_robin", "weighted"]
-"""The name of a load-balancing policy."""
 POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
     "affinity": LeastResponseTime,  # This policy picks for the calls that have no key.
     "least_response_time": LeastResponseTime,
@@ -21,8 +19,6 @@ POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
     "weighted": Weighted,
 }
 """The factory of each load-balancing policy, by name."""
-DEFAULT_POLICY: PolicyName = "least_response_time"
-"""The policy that clients use unless another is specified."""
 
 
 def create_policy(policy: PolicyName | PolicyFunction, random: Rng) -> Policy:

@@ -23,16 +23,11 @@ from waypost._balance.latency import SLOW_FACTOR, Latency
 from waypost._balance.least_response_time import LeastResponseTime
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy import Rng
-from waypost._balance.policy_names import (
-    DEFAULT_POLICY,
-    PolicyName,
-    name_of,
-    validate_keyed,
-    validate_policy,
-)
+from waypost._balance.policy_names import name_of, validate_keyed, validate_policy
 from waypost._balance.refusal import why_none, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import NEVER, SLOW_START_NS
+from waypost._protocol.call_settings import DEFAULT_POLICY, PolicyName
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule

@@ -21,8 +21,9 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.group import Group, sample_of
 from waypost._balance.outliers import fails_often
 from waypost._balance.policy import Rng
-from waypost._balance.policy_names import PolicyName, create_policy
+from waypost._balance.policy_names import create_policy
 from waypost._balance.split import Split, golden_sequence
+from waypost._protocol.call_settings import PolicyName
 from waypost._protocol.preference import shares_among, tiers_of
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed

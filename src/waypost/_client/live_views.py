@@ -43,6 +43,7 @@ from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.view import Key, View
 from waypost._client.view_roles import ViewRoles
 from waypost._protocol import wire
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import HOLD_MAX_S, is_unconfirmed
@@ -122,6 +123,8 @@ class LiveView:
         self.lanes: tuple[str, ...] = ()
         """The service's lanes that have instances. They change in the same way as ``rule``."""
         self._next_lanes: tuple[str, ...] = ()
+        self.calls = CallSettings()
+        """The service's call settings. They change in the same way as ``rule``."""
         self.suspects = Suspects(self.view, self._suspects_changed)
         self.suspects_in_use: dict[object, list[Record]] = {}
         """The suspect instances in each subscriber's pool."""

@@ -4,7 +4,8 @@ The port is the one that the caller asks for if the instance has it, and otherwi
 
 TLS verifies the name that the caller used, because a server must not choose the name that proves
 its identity (RFC 9525, section 6.1.1). ``Host`` is that name too, except that a plaintext request
-to an instance with a DNS name has the instance's name, by which an ingress may route it.
+to an instance with a DNS name has the instance's name, by which an ingress may route it. The
+setting ``server_name``, which only an operator or the caller chooses, replaces both names.
 """
 
 import re
@@ -42,7 +43,11 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
 
 
 def destination_of(
-    instance: Instance, called: str, wanted: WantedPort = None, needs_tls: bool = False
+    instance: Instance,
+    called: str,
+    wanted: WantedPort = None,
+    needs_tls: bool = False,
+    server_name: str = "",
 ) -> Destination:
     """Return the destination of a request whose URL has the host ``called``."""
     is_default = wanted == (443 if needs_tls else 80)  # Some libraries drop this port from a URL.
@@ -51,6 +56,8 @@ def destination_of(
     name = host.lower().removesuffix(".")
     is_ip_address = ":" in host or host.replace(".", "").isdigit()
     has_tls |= needs_tls
+    if server_name:
+        return Destination(host, port, has_tls, server_name, server_name, server_name != called)
     if has_tls or is_ip_address or name == called:
         return Destination(host, port, has_tls, called, called, False)
     authority = name if port == 80 else f"{name}:{port}"
