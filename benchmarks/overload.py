@@ -20,14 +20,14 @@ from unittest.mock import patch
 
 from waypost import Balancer
 from waypost._balance import DEFAULT_POLICY, Outcome, TrackedEndpoint
+from waypost._calls.async_call import AsyncCall
+from waypost._calls.balancer import CallRouter, router_of
+from waypost._calls.route import Route
 from waypost._client.core import ClientCore
 from waypost._client.options import ConnectOptions
 from waypost._client.service import LiveService
 from waypost._client.thread import ClientLoop
 from waypost._server.features.traffic.overdue import OverdueInstances
-from waypost.integrations._outbound.async_call import AsyncCall
-from waypost.integrations._outbound.balancer import CallRouter, router_of
-from waypost.integrations._outbound.route import Route
 from waypost.model import Instance, Query
 
 FAULT_S, STALL_S = 3.0, 6.0
@@ -198,7 +198,7 @@ def _virtual_clock() -> Iterator[None]:
     """Make the retry code read the loop's clock. It is not injected, which would slow each call."""
     with ExitStack() as stack:
         for name, module in list(sys.modules.items()):
-            if name.startswith("waypost.integrations._outbound."):
+            if name.startswith("waypost._calls."):
                 for function, clock in (("monotonic", now_s), ("monotonic_ns", now_ns)):
                     if hasattr(module, function):
                         stack.enter_context(patch.object(module, function, clock))

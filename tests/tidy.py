@@ -31,9 +31,9 @@ These words replace a precise subject or verb in vague writing. Each limit is sl
 highest rate in httpx, h11, websockets, temporalio and sentry-sdk. "Door" is a retired term for API.
 """
 CLIENT_CALLS = {
-    "getLogger": (r"_client/(?!application)|_serving/|integrations/|simple", "SafeLogger"),
+    "getLogger": (r"_client/(?!application)|_calls/|_serving/|integrations/|simple", "SafeLogger"),
     "create_task|ensure_future": (
-        r"_client/(?!tasks|thread|consumer_core)|integrations/_servers/|simple",
+        r"_client/(?!tasks|thread|consumer_core)|integrations/(_servers/|.*_server_patch)|simple",
         "start_task",
     ),
 }

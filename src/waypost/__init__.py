@@ -105,11 +105,11 @@ _HOMES = {
     "UnknownService": "waypost.errors",
     "UnknownSession": "waypost.errors",
     "WaypostError": "waypost.errors",
-    "Balancer": "waypost.integrations._outbound.balancer",
-    "AttemptReport": "waypost.integrations._outbound.call_report",
-    "CallRequest": "waypost.integrations._outbound.call_request",
-    "CallReport": "waypost.integrations._outbound.call_report",
-    "explain": "waypost.integrations._outbound.call_report",
+    "Balancer": "waypost._calls.balancer",
+    "AttemptReport": "waypost._calls.report",
+    "CallRequest": "waypost._calls.request",
+    "CallReport": "waypost._calls.report",
+    "explain": "waypost._calls.report",
     "instrument": "waypost.integrations._instrument",
     "Cause": "waypost.model",
     "Change": "waypost.model",
@@ -164,7 +164,10 @@ class _ShortNames:
         """Replace the placeholder. The import system returns the entry in ``sys.modules``."""
         name = placeholder.__name__.partition(".")[2]
         try:
-            sys.modules[placeholder.__name__] = import_module(f"waypost.integrations.{name}")
+            module = import_module(f"waypost.integrations.{name}")
+            for public in getattr(module, "__all__", ()):  # A missing library must fail the import.
+                getattr(module, public)
+            sys.modules[placeholder.__name__] = module
         except ModuleNotFoundError as error:
             from waypost._client.extras import missing_integration, not_bundled
 

@@ -1,4 +1,7 @@
 from waypost._balance import Candidate, Choice, PolicyName
+from waypost._calls.balancer import Balancer
+from waypost._calls.report import AttemptReport, CallReport, explain
+from waypost._calls.request import CallRequest
 from waypost._client.blocking import (
     BlockingCall,
     BlockingRegistration,
@@ -65,9 +68,6 @@ from waypost.integrations import requests as requests
 from waypost.integrations import urllib3 as urllib3
 from waypost.integrations import wsgi as wsgi
 from waypost.integrations._instrument import instrument
-from waypost.integrations._outbound.balancer import Balancer
-from waypost.integrations._outbound.call_report import AttemptReport, CallReport, explain
-from waypost.integrations._outbound.call_request import CallRequest
 from waypost.model import (
     Cause,
     Change,

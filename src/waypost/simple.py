@@ -34,6 +34,14 @@ from waypost._balance import (
     TrackedEndpoint,
 )
 from waypost._balance.policy_names import validate_policy
+from waypost._calls.balancer import (
+    Balancer,
+    CallRouter,
+    router_of,
+    shared_route,
+)
+from waypost._calls.request import HeaderItems, baggage_in, with_baggage
+from waypost._calls.sync_call import SyncCall
 from waypost._client.application import SafeLogger
 from waypost._client.blocking import (
     BlockingRegistration,
@@ -57,16 +65,8 @@ from waypost._protocol.http_methods import SAFE_METHODS
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
-from waypost.integrations._outbound.balancer import (
-    Balancer,
-    CallRouter,
-    router_of,
-    shared_route,
-)
-from waypost.integrations._outbound.call_request import HeaderItems, baggage_in, with_baggage
-from waypost.integrations._outbound.deferred_context import DeferredContext
-from waypost.integrations._outbound.httpx_transports import classify_httpx_error
-from waypost.integrations._outbound.sync_call import SyncCall
+from waypost.integrations.httpx._deferred_context import DeferredContext
+from waypost.integrations.httpx._transports import classify_httpx_error
 from waypost.model import Instance, split_lane, validate_host, validate_service
 
 if TYPE_CHECKING:

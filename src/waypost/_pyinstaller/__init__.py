@@ -14,8 +14,7 @@ from types import CodeType
 from typing import Any, Final, cast
 
 import waypost
-from waypost.integrations import _servers
-from waypost.integrations._instrument import clients
+from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES
 
 PACKAGE: Final = Path(__file__).parents[1]
 # The type stub of the package hides these two tables.
@@ -49,9 +48,8 @@ def modules_for(graph: Any) -> list[str]:
     # Also bundle an integration if its library is bundled, because its name may be computed.
     wanted = _WITHOUT_LIBRARY | words | modules
     needed = [f"waypost.integrations.{name}" for name in _INTEGRATIONS if name in wanted]
-    for package in [_servers, clients] if "instrument" in words else [_servers]:
-        patches = (patch for library, patch in package.PATCHES.items() if library in modules)
-        needed += [f"{package.__name__}.{patch}" for patch in patches]
+    patches = SERVER_PATCHES | CLIENT_PATCHES if "instrument" in words else SERVER_PATCHES
+    needed += [f"waypost.integrations.{patches[name]}" for name in patches if name in modules]
     if "instrument" in words:
         needed.append("waypost.integrations._instrument.spawned_workers")
     if "ServiceConsumer" in words:

@@ -11,10 +11,46 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
 from waypost._client.variables import NO_PATCH_VARIABLE
 
+CLIENT_PATCHES: Final[dict[str, str]] = {
+    "aiohttp": "aiohttp._client_patch",
+    "grpc._channel": "grpc._client_patch",
+    "grpc.aio._channel": "grpc._client_patch",
+    "httpx": "httpx._client_patch",
+    "httpx2": "httpx._client_patch",
+    "requests": "requests._client_patch",
+    "urllib.request": "_urllib.client_patch",
+    "urllib3": "urllib3._client_patch",
+}
+"""The module with ``install(module, registry)`` for each module of a library."""
+SERVER_PATCHES: Final[dict[str, str]] = {
+    "aiohttp.web": "aiohttp._server_patch",
+    "celery.worker.worker": "celery._server_patch",
+    "daphne.server": "_servers.daphne",
+    "django.core.servers.basehttp": "_servers.development",
+    "django.utils.autoreload": "_servers.development",
+    "granian.asgi.impl": "_servers.granian",
+    "granian.server.common": "_servers.granian",
+    "granian.server.embed": "_servers.granian",
+    "granian.server.embed.asyncio": "_servers.granian",
+    "granian.server.embed.trio": "_servers.granian",
+    "granian.server.mp": "_servers.granian",
+    "granian.server.mt": "_servers.granian",
+    "granian.wsgi.impl": "_servers.granian",
+    "grpc": "grpc._server_patch",
+    "gunicorn.arbiter": "gunicorn._server_patch",
+    "hypercorn.asyncio": "_servers.hypercorn",
+    "hypercorn.run": "_servers.hypercorn",
+    "hypercorn.trio": "_servers.hypercorn",
+    "uvicorn.main": "_servers.uvicorn",
+    "waitress.server": "_servers.waitress",
+    "werkzeug._reloader": "_servers.development",
+    "werkzeug.serving": "_servers.development",
+}
+"""The module with ``install(module)`` for each module of a library."""
 automatic: dict[str, dict[str, Any]] = {}
 """The names for which a server's patch adds a hook, each with its options."""
 _patches: dict[str, dict[str, tuple[object, ...]]] = {}
@@ -52,7 +88,7 @@ def warn(message: str) -> None:
 
 def _install(library: str, patch: str, module: ModuleType) -> None:
     try:
-        import_module(patch).install(module, *_patches[library][patch])
+        import_module(f"waypost.integrations.{patch}").install(module, *_patches[library][patch])
     except TooOldError as error:
         warn(str(error))
     except Exception as error:  # noqa: BLE001

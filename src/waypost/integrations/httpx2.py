@@ -8,7 +8,7 @@ Example::
 
 import httpx2
 
-from waypost.integrations._outbound.httpx_transports import (
+from waypost.integrations.httpx._transports import (
     AsyncHttpxTransport,
     SyncHttpxTransport,
     TransportOptions,

@@ -7,8 +7,8 @@ from typing import Final
 from opentelemetry import metrics, trace
 
 from waypost import __version__
+from waypost._calls.report import CallReport, observers
 from waypost._protocol.host_port import split_host_port
-from waypost.integrations._outbound.call_report import CallReport, observers
 
 __all__ = ["instrument"]
 

@@ -31,8 +31,8 @@ def waypost_registry(
     Yields:
         The running registry.
     """
+    from waypost._calls.balancer import close_shared_clients
     from waypost._client.extras import server_problem
-    from waypost.integrations._outbound.balancer import close_shared_clients
     from waypost.testing import registry
 
     if problem := server_problem():

@@ -140,7 +140,7 @@ def test_changed_grpc_core_is_not_observed(
     """The core is compiled, so its source cannot be edited."""
     from waypost.integrations.grpc._internals import observe_calls
 
-    monkeypatch.setattr("waypost.integrations._outbound.library_changes._warned", {})
+    monkeypatch.setattr("waypost.integrations._library_changes._warned", {})
     start = "segregated_call" if missing == "cancel" else "renamed"
     method, handles = SimpleNamespace(_channel=SimpleNamespace(**{start: lambda: "handle"})), []
     for _ in range(2):
@@ -157,7 +157,7 @@ def test_changed_grpc_server_is_not_measured(
 ) -> None:
     from waypost.integrations.grpc._call_meter import measure_servicers
 
-    monkeypatch.setattr("waypost.integrations._outbound.library_changes._warned", {})
+    monkeypatch.setattr("waypost.integrations._library_changes._warned", {})
 
     assert measure_servicers(SimpleNamespace()) is None
     (warning,) = caplog.messages

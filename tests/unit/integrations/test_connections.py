@@ -13,7 +13,7 @@ import pytest
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
-from waypost.integrations._outbound import balanced_call, reuse
+from waypost._calls import balanced_call, reuse
 
 EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 URL = "http://orders/"

@@ -18,7 +18,7 @@ from tests.support.grpc_replicas import EVERY_CHANNEL, call_grpc, grpc_replicas
 from tests.support.processes import Process
 from tests.support.replicas import Replicas, certified, replicas
 from tests.support.waiting import wait_until
-from waypost.integrations._outbound import hedged_call
+from waypost._calls import hedged_call
 from waypost.testing._registry import TemporaryRegistry
 
 URL = "http://orders/items"
@@ -36,7 +36,7 @@ def hedge_checks(monkeypatch: pytest.MonkeyPatch) -> list[object]:
         results.append(result := look(call))
         return result
 
-    monkeypatch.setattr("waypost.integrations._outbound.route.HEDGE_S_MIN", 0.01)
+    monkeypatch.setattr("waypost._calls.route.HEDGE_S_MIN", 0.01)
     monkeypatch.setattr(hedged_call, "HEDGE_S_MIN", 0.01)
     monkeypatch.setattr(hedged_call, "LOOK_S", 0.01)
     monkeypatch.setattr(hedged_call.HedgedCall, "look", record)

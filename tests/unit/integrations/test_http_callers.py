@@ -11,7 +11,7 @@ import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import certified, replicas
 from tests.support.waiting import wait_until
-from waypost.integrations._outbound import instance_pools
+from waypost._calls import instance_pools
 from waypost.testing._registry import TemporaryRegistry
 
 pytestmark = pytest.mark.parametrize("name", CALLERS)

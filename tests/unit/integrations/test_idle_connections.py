@@ -13,9 +13,9 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import EVERY_CHANNEL, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost.integrations._outbound import instance_pools, reuse
-from waypost.integrations._outbound.balancer import router_of
-from waypost.integrations._outbound.instance_pools import POOLS_MAX, POOLS_MIN, InstancePools
+from waypost._calls import instance_pools, reuse
+from waypost._calls.balancer import router_of
+from waypost._calls.instance_pools import POOLS_MAX, POOLS_MIN, InstancePools
 
 EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 URL = "http://orders/"

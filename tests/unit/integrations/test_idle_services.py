@@ -13,12 +13,12 @@ from tests.support.ports import free_port
 from tests.support.replicas import replicas
 from tests.support.waiting import poll_until
 from waypost._balance import pool
+from waypost._calls import balanced_call, instance_pools
 from waypost._client.blocking import current_core
 from waypost._client.consumer_core import SWEEP_S
 from waypost._client.core import ClientCore
 from waypost._client.service import EMPTY_IDLE_S, IDLE_S
 from waypost._client.thread import client_loop_of
-from waypost.integrations._outbound import balanced_call, instance_pools
 from waypost.testing import TemporaryRegistry, registry
 
 

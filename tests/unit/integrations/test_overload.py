@@ -83,7 +83,7 @@ async def test_first_call_follows_the_reports_of_other_consumers(
     attempts: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("waypost.integrations._outbound.balanced_call.REPORTS_WAIT_S", 60)
+    monkeypatch.setattr("waypost._calls.call.REPORTS_WAIT_S", 60)
     async with running_server() as server, replicas("hangs", count=2) as servers:
         for instance_id, port in zip("ab", servers.ports, strict=True):
             await server.register("orders", instance_id, host="127.0.0.1", port=port)

@@ -23,7 +23,8 @@ import waypost
 from tests.support.callers import CALLERS, Call, Response, caller
 from tests.support.replicas import Replicas, certified, replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost.integrations._instrument import clients
+from waypost.integrations._client_patches import balancer_for, is_service
+from waypost.integrations._patches import CLIENT_PATCHES
 
 URL = "http://orders.waypost/"
 EVERY_CLIENT = pytest.mark.parametrize("name", [*CALLERS, "urllib"])
@@ -44,13 +45,13 @@ def restore_libraries() -> Iterator[None]:
     for owner, name, value in saved:
         if vars(owner)[name] is not value:
             setattr(owner, name, value)
-    clients.balancer_for.cache_clear()
+    balancer_for.cache_clear()
 
 
 def patch() -> None:
-    for library, name in clients.PATCHES.items():
-        if name != "grpc":  # CPython cannot restore an inherited ``__new__``.
-            import_module(f"{clients.__name__}.{name}").install(import_module(library), None)
+    for library, name in CLIENT_PATCHES.items():
+        if "grpc" not in name:  # CPython cannot restore an inherited ``__new__``.
+            import_module(f"waypost.integrations.{name}").install(import_module(library), None)
 
 
 @asynccontextmanager
@@ -225,7 +226,7 @@ async def test_mocks_see_the_name_and_leave_the_patch() -> None:
 
 @pytest.mark.parametrize("host", ["orders", "a.consul", "a.waypost.com", "waypost", "::1", None])
 def test_other_hosts_are_not_services(host: str | None) -> None:
-    assert not clients.is_service(host)
+    assert not is_service(host)
 
 
 def test_mock_of_aiohttp_is_awaitable() -> None:

@@ -5,7 +5,7 @@ import pytest
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
-from waypost.integrations._outbound import service_names
+from waypost._calls import service_names
 
 
 @pytest.mark.parametrize("name", CALLERS)

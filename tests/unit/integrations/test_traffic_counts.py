@@ -13,9 +13,9 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import call_grpc, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
+from waypost._calls import balanced_call, open_body
 from waypost._protocol.tally import FAILED, UNTIMED, Tally
 from waypost._protocol.traffic import bucket_of
-from waypost.integrations._outbound import balanced_call, open_body
 
 
 class AttemptCounter:

@@ -33,12 +33,10 @@ from waypost._protocol.connection_string import may_have_token
 from waypost._serving import channel
 from waypost._serving.settings import DRAIN_S, STREAM_S, Settings, service_of
 from waypost._serving.sockets import open_ready_port
-from waypost.integrations import _servers
-from waypost.integrations._instrument import clients
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
-from waypost.integrations._patches import library_of
+from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, library_of
 
-_LIBRARIES: Final = sorted(set(map(library_of, _servers.PATCHES | clients.PATCHES)))
+_LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""

@@ -1,7 +1,7 @@
 """Installs the server hooks and client adapters in a program that does not import them.
 
-``waypost run`` installs the patches before the program starts. Each module in ``clients`` and in
-``_servers`` has a function ``install``, which runs when the program imports its library.
+``waypost run`` installs the patches before the program starts. Each module that ``_patches`` lists
+has a function ``install``, which runs when the program imports its library.
 
 Every process of the program imports this package, possibly before gevent patches the standard
 library. It must not import ``ssl`` or ``asyncio``, start a thread or open a connection.
@@ -9,8 +9,7 @@ library. It must not import ``ssl`` or ``asyncio``, start a thread or open a con
 
 from typing import TYPE_CHECKING, Any, Unpack
 
-from waypost.integrations._instrument import clients
-from waypost.integrations._patches import automatic, install_on_import, warn
+from waypost.integrations._patches import CLIENT_PATCHES, automatic, install_on_import, warn
 from waypost.integrations._servers import patch_servers
 
 if TYPE_CHECKING:
@@ -52,7 +51,7 @@ def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> Non
         from waypost._serving.observer import stop_signal
 
         stop_signal.prepare()  # The server may run on another thread.
-        install_on_import("multiprocessing.process", f"{__name__}.spawned_workers", _names[0])
+        install_on_import("multiprocessing.process", "_instrument.spawned_workers", _names[0])
 
 
 def install_patches(name: str | None, options: dict[str, Any]) -> None:
@@ -61,8 +60,8 @@ def install_patches(name: str | None, options: dict[str, Any]) -> None:
         _options["version"] = options["version"]
     ignored = [key for key, value in options.items() if _options.setdefault(key, value) != value]
     registry = _options.setdefault("registry", None)
-    for library, patch in clients.PATCHES.items():
-        install_on_import(library, f"{clients.__name__}.{patch}", registry)
+    for library, patch in CLIENT_PATCHES.items():
+        install_on_import(library, patch, registry)
     if name is not None:
         _names.append(name)
         automatic[_names[0]] = _options

@@ -28,5 +28,5 @@ def instrument_program() -> None:
     retain_connection_file(os.environ)
     if os.environ.get(ADDRESS_VARIABLE, "").startswith("@/proc/"):
         for library in "os", "subprocess", "multiprocessing.util":
-            install_on_import(library, "waypost.integrations._instrument.subprocesses")
+            install_on_import(library, "_instrument.subprocesses")
     install_patches(os.environ.get(RUN_VARIABLE, "").strip() or None, {})

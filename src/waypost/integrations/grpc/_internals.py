@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import grpc
 
-from waypost.integrations._outbound.library_changes import warn_of_missing
+from waypost.integrations._library_changes import warn_of_missing
 
 CONNECTING: Final = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING
 _CORE_CONNECTING: Final = [state.value[0] for state in CONNECTING]

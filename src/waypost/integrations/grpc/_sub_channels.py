@@ -13,6 +13,17 @@ from grpc import StatusCode
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_grpc_code
+from waypost._calls.balancer import Balancer, router_of
+from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
+from waypost._calls.instance_pools import InstancePools
+from waypost._calls.request import (
+    CallRequest,
+    HeaderItems,
+    baggage_in,
+    with_baggage,
+)
+from waypost._calls.route import Route
+from waypost._calls.service_names import LITERAL, SUFFIX, candidates_of
 from waypost._client.lanes import Mark, lane_or, mark_of
 from waypost._client.service import LiveService, StartedCall
 from waypost._protocol.call_target import REJECTED_HEADER, TARGET_HEADER, target_of
@@ -20,17 +31,6 @@ from waypost._protocol.destinations import Destination
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.statuses import CONNECT
 from waypost._protocol.tally import is_early
-from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
-from waypost.integrations._outbound.balancer import Balancer, router_of
-from waypost.integrations._outbound.call_request import (
-    CallRequest,
-    HeaderItems,
-    baggage_in,
-    with_baggage,
-)
-from waypost.integrations._outbound.instance_pools import InstancePools
-from waypost.integrations._outbound.route import Route
-from waypost.integrations._outbound.service_names import LITERAL, SUFFIX, candidates_of
 from waypost.integrations.grpc._internals import is_disconnected, layers_of
 from waypost.model import Instance, dotted_name, validate_service
 

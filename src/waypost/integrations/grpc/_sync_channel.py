@@ -12,9 +12,9 @@ from typing import Any, Final, Self
 import grpc
 
 from waypost._balance import TrackedEndpoint
+from waypost._calls.balancer import Balancer
+from waypost._calls.sync_call import SyncCall, current_side
 from waypost._client.application import never_raises
-from waypost.integrations._outbound.balancer import Balancer
-from waypost.integrations._outbound.sync_call import SyncCall, current_side
 from waypost.integrations.grpc._internals import connects, layers_of, observe_calls, replace_inner
 from waypost.integrations.grpc._sub_channels import (
     POLL_S,

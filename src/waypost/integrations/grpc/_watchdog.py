@@ -10,8 +10,8 @@ from math import inf
 from time import monotonic
 from typing import Any, Final
 
+from waypost._calls.sync_call import LostRace, Side, current_side
 from waypost._client.forks import after_fork
-from waypost.integrations._outbound.sync_call import LostRace, Side, current_side
 from waypost.integrations.grpc._internals import cancel
 
 _IDLE_S: Final = 10.0

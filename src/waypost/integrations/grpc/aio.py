@@ -12,10 +12,10 @@ import grpc
 from grpc.aio import AioRpcError, Metadata
 
 from waypost._balance import TrackedEndpoint
+from waypost._calls.async_call import AsyncCall
+from waypost._calls.balancer import Balancer
 from waypost._client.lanes import Mark
 from waypost.integrations._options import ServeOptions
-from waypost.integrations._outbound.async_call import AsyncCall
-from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
 from waypost.integrations.grpc._internals import CONNECTING, expose_interceptors
 from waypost.integrations.grpc._sub_channels import (

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
-from waypost.integrations._outbound.balancer import Balancer
+from waypost._calls.balancer import Balancer
 from waypost.integrations.httpx import AsyncTransport
 
 

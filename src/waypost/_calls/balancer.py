@@ -1,0 +1,286 @@
+"""Load-balancing settings, and the registry clients and routes that a process shares."""
+
+import os
+import re
+import weakref
+from collections.abc import Collection, Mapping, Sequence
+from fnmatch import translate
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from waypost._balance import DEFAULT_POLICY, PolicyFunction, PolicyName
+from waypost._balance.policy_names import validate_keyed, validate_policy
+from waypost._calls.request import KeyFunction
+from waypost._calls.route import Route
+from waypost._calls.service_names import ServiceNames
+from waypost._client.consumer_core import ConsumerCore, open_consumer
+from waypost._client.fork_safe import ForkSafeClient
+from waypost._client.forks import after_fork
+from waypost._client.options import connect_options
+from waypost._client.os_threads import OsLock
+from waypost._client.service import LiveService
+from waypost._client.variables import NAMESPACE_VARIABLE
+from waypost._connection_files import ADDRESS_VARIABLE
+from waypost._protocol.concealed import conceal
+from waypost._protocol.http_methods import IDEMPOTENT_METHODS
+from waypost.errors import Invalid
+
+if TYPE_CHECKING:
+    from waypost._client.blocking import BlockingRegistry
+    from waypost._client.registry import Registry
+
+
+class Balancer:
+    """The load-balancing, retry and hedging settings for calls to services.
+
+    Pass a balancer to any client integration, such as ``waypost.httpx.Transport``. Several clients
+    can share one balancer.
+    """
+
+    def __init__(
+        self,
+        registry: "str | Registry | BlockingRegistry | None" = None,
+        *,
+        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
+        key: str | KeyFunction | None = None,
+        max_attempts: int = 3,
+        attempt_timeout: float | None = None,
+        deadline: float | None = None,
+        hedge: float | None = None,
+        idempotent: Collection[str] = (),
+        services: Collection[str] | None = None,
+        near: str | None = None,
+        panic: bool = False,
+        tags: Sequence[str] = (),
+        version: str = "",
+        meta: Mapping[str, str] | None = None,
+    ) -> None:
+        """Create a balancer. It connects to the registry when the first call is made.
+
+        Args:
+            registry: A client, or the address or connection string of a registry. Defaults to
+                ``$WAYPOST``.
+            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
+                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
+            key: The source of each call's key for the "affinity" policy. It is the name of a header
+                or of gRPC metadata, or a function that takes a ``CallRequest`` and returns a
+                string, bytes, an integer or None. Calls without a key are balanced normally.
+            max_attempts: The maximum number of times that a request is sent. Attempts that fail to
+                connect do not count.
+            attempt_timeout: How long each attempt waits for its response to start, in seconds. By
+                default, only the library's own timeouts apply.
+            deadline: The time limit for a call including all of its attempts, in seconds.
+            hedge: How long an idempotent call waits before it is also sent to a second instance, in
+                seconds. The first attempt stays open, and the first success is used. By default,
+                a read waits twice the slowest recent response time but at least 1 second, and a
+                write is hedged only as a last resort. A number applies to reads and idempotent
+                writes alike. ``math.inf`` disables hedging.
+            idempotent: Glob patterns of additional calls that are safe to retry, such as "POST
+                /search*" for HTTP, "/shop.Orders/Get*" for gRPC, or "*" for all calls.
+            services: If set, only these hosts and hosts that end in ".waypost" are treated as
+                services, with any port. By default, any host without a dot may also be a service.
+            near: The zone to prefer. Defaults to ``$WAYPOST_ZONE``.
+            panic: If True, also call critical instances when more than half of the instances are
+                critical.
+            tags: Only call instances that have all of these tags.
+            version: Only call instances with this version.
+            meta: Only call instances whose metadata contains all of these pairs.
+
+        Raises:
+            Invalid: The policy is unknown, only one of ``key`` and the "affinity" policy was
+                passed, a number is not positive, or a single string was passed instead of a list.
+        """
+        registry = conceal(registry)
+        validate_policy(policy)
+        _validate_key(policy, key)
+        numbers = {
+            "max_attempts": max_attempts,
+            "attempt_timeout": attempt_timeout,
+            "deadline": deadline,
+            "hedge": hedge,
+        }
+        for field, number in numbers.items():
+            if number is not None and (isinstance(number, bool) or not number > 0):
+                raise Invalid(
+                    f"The {field} option must be a number greater than 0, not {number}. Omit it "
+                    "to use the default.",
+                    field=field,
+                )
+        lists: dict[str, object] = {"idempotent": idempotent, "services": services, "tags": tags}
+        for field, given in lists.items():
+            if isinstance(given, str | bool):
+                raise Invalid(
+                    f"The {field} option must be a list of strings, not {given!r}.", field=field
+                )
+        self._router = CallRouter(
+            registry,
+            key=key.lower() if isinstance(key, str) else key,
+            max_attempts=max_attempts,
+            attempt_timeout_s=attempt_timeout,
+            deadline_s=deadline,
+            hedge_s=hedge,
+            idempotent=idempotent,
+            services=services,
+            view={
+                "policy": policy,
+                "near": near,
+                "panic": panic,
+                "tags": tags,
+                "version": version,
+                "meta": meta,
+            },
+        )
+
+
+def _validate_key(policy: PolicyName | PolicyFunction, key: object) -> None:
+    if key is not None:
+        validate_keyed(policy)
+    if policy == "affinity" and not (callable(key) or (key and isinstance(key, str))):
+        raise Invalid(
+            f"The affinity policy needs a header name or a function as its key, not {key!r}. Pass "
+            "one, as in key='x-user-id'.",
+            field="key",
+        )
+
+
+def router_of(balancer: Balancer | None) -> "CallRouter":
+    """Return the balancer's router, or a router with default settings if ``balancer`` is None."""
+    if not isinstance(balancer, Balancer | None):  # pyright: ignore[reportUnnecessaryIsInstance]
+        # Don't show the value, because a connection string may contain a token.
+        raise Invalid(
+            f"The balancer argument must be a Balancer, not {type(balancer).__name__}. To use a "
+            "specific registry, pass waypost.Balancer(registry).",
+            field="balancer",
+        )
+    return (balancer or Balancer())._router  # pyright: ignore[reportPrivateUsage]
+
+
+class CallRouter(ServiceNames):
+    """Maps host names to routes, and holds the validated settings of one ``Balancer``."""
+
+    def __init__(
+        self,
+        registry: "str | Registry | BlockingRegistry | None",
+        *,
+        key: str | KeyFunction | None,
+        max_attempts: int,
+        attempt_timeout_s: float | None,
+        deadline_s: float | None,
+        hedge_s: float | None,
+        idempotent: Collection[str],
+        services: Collection[str] | None,
+        view: dict[str, Any],
+    ) -> None:
+        """Store the settings. ``view`` holds the keyword arguments for ``ConsumerCore.service``."""
+        super().__init__(services)
+        self.key = key
+        self.max_attempts, self.hedge_s = max_attempts, hedge_s
+        self.attempt_timeout_s, self.deadline_s = attempt_timeout_s, deadline_s
+        self.is_idempotent = re.compile("|".join(map(translate, idempotent)) or "(?!)").match
+        self._registry = registry
+        self._view = view
+        _shared.add(self)
+
+    def __getstate__(self) -> dict[str, Any]:
+        state: dict[str, Any] = {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
+        state.pop("own_lane", None)  # The copy may run in another process.
+        return state
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        _shared.add(self)
+
+    def may_repeat(self, method: str, target: str, headers: Collection[str]) -> bool:
+        """Return True if the method, path or headers make an HTTP request safe to retry."""
+        return (
+            method in IDEMPOTENT_METHODS
+            or self.is_idempotent(f"{method} {target.partition('?')[0]}") is not None
+            or "idempotency-key" in map(str.lower, headers)
+        )
+
+    def route_to(self, name: str, tag: str = "") -> Route:
+        """Return the route to a service, without waiting for its instances to load."""
+        client = self._client()
+        client.on_sweep.add(_shared.drop_released)
+        view = self._view.copy()
+        if tag:
+            view["tags"] = (*view["tags"], tag)
+        return _shared.route(client.service(name, **view))
+
+    def route_of(self, service: LiveService) -> Route:
+        return _shared.route(service)
+
+    def _client(self) -> ConsumerCore:
+        registry = self._registry
+        if registry is None or isinstance(registry, str):
+            return _shared.client(registry or conceal(os.environ.get(ADDRESS_VARIABLE, ""))).get()
+        # Only a program that has opened its own client loads the modules for providers.
+        from waypost._client.blocking import current_core
+
+        return current_core(registry)
+
+
+class _SharedClients:
+    """The registry clients and routes that all HTTP clients in this process share.
+
+    Without sharing, every short-lived HTTP client would open a separate connection to the registry.
+    """
+
+    def __init__(self) -> None:
+        self._routers: weakref.WeakSet[CallRouter] = weakref.WeakSet()
+        self.forget()
+
+    def forget(self) -> None:
+        self._lock = OsLock()
+        self._clients: dict[tuple[str, str], ForkSafeClient[ConsumerCore]] = {}
+        self._routes: dict[LiveService, Route] = {}
+        for router in list(self._routers):
+            router.routes.clear()
+
+    def add(self, router: CallRouter) -> None:
+        with self._lock:
+            self._routers.add(router)
+
+    def drop_released(self) -> None:
+        """Remove the routes to released services, so that the next call watches them again."""
+        with self._lock:
+            self._routes = {s: route for s, route in self._routes.items() if not s.is_released}
+            for router in self._routers:
+                for host, route in router.routes.copy().items():
+                    if route.service.is_released:
+                        router.routes.pop(host, None)
+
+    def client(self, address: str) -> ForkSafeClient[ConsumerCore]:
+        key = address, os.environ.get(NAMESPACE_VARIABLE, "")
+        with self._lock:
+            if key not in self._clients:
+                options = connect_options(address)
+                self._clients[key] = ForkSafeClient(partial(open_consumer, options))
+            return self._clients[key]
+
+    def route(self, service: LiveService) -> Route:
+        with self._lock:
+            if service not in self._routes:
+                self._routes = {
+                    s: route
+                    for s, route in self._routes.items()
+                    if not (s.is_closed or s.is_released)
+                }
+                self._routes[service] = Route(service)
+            return self._routes[service]
+
+    def close(self) -> None:
+        """Close the shared registry clients.
+
+        The next request creates a new client from the current value of ``$WAYPOST``.
+        """
+        clients = self._clients
+        self.forget()
+        for client in clients.values():
+            client.close()
+
+
+_shared: Final = _SharedClients()
+shared_route: Final = _shared.route
+close_shared_clients: Final = _shared.close
+after_fork(_shared.forget)

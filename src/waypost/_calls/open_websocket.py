@@ -1,0 +1,88 @@
+"""Follows a WebSocket, whose first close frame says how the attempt has ended.
+
+The client libraries have no hook for that, and some report a lost connection and a normal close
+with the same code. This module therefore reads the frame headers on the connection.
+
+Source: RFC 6455, section 5.2.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from waypost._calls.open_body import OpenBody
+from waypost._protocol.statuses import RESET, TIMEOUT, status_of_close
+
+_CLOSE, _PING = 8, 9
+_NO_CODE: Final = 1005
+_LENGTH_BYTES: Final = {126: 2, 127: 8}
+
+
+def is_websocket(status: int, headers: Mapping[str, str]) -> bool:
+    """Return True if a response begins a WebSocket."""
+    return status == 101 and headers.get("Upgrade", "").lower() == "websocket"
+
+
+class Frames:
+    """The frames in one direction of a connection. Only an incomplete header is buffered."""
+
+    def __init__(self) -> None:
+        self.close_code: int | None = None
+        self.has_ping = False
+        self._head, self._skipped = b"", 0
+
+    def feed(self, data: bytes) -> None:
+        """Read the next bytes, up to the first close frame."""
+        data, at = self._head + data if self._head else data, self._skipped
+        while self.close_code is None and at + 2 <= len(data):
+            opcode, length = data[at] & 0x0F, data[at + 1] & 0x7F
+            mask_at = at + 2 + _LENGTH_BYTES.get(length, 0)
+            payload_at = mask_at + (4 if data[at + 1] & 0x80 else 0)
+            has_code = opcode == _CLOSE and length >= 2
+            if payload_at + 2 * has_code > len(data):
+                break
+            if has_code:
+                mask = int.from_bytes(data[mask_at:payload_at][:2])
+                self.close_code = int.from_bytes(data[payload_at : payload_at + 2]) ^ mask
+            elif opcode == _CLOSE:
+                self.close_code = _NO_CODE
+            elif length in _LENGTH_BYTES:
+                length = int.from_bytes(data[at + 2 : mask_at])
+            self.has_ping |= opcode == _PING
+            at = payload_at + length
+        self._head = bytes(data[at:]) if self.close_code is None else b""
+        self._skipped = max(0, at - len(data))
+
+
+class OpenWebSocket:
+    """Ends an attempt at the first of the events that end its WebSocket."""
+
+    def __init__(self, body: OpenBody) -> None:
+        self._body, self._received, self._sent = body, Frames(), Frames()
+
+    def note_received(self, data: bytes) -> None:
+        self._sent.has_ping = False
+        self._received.feed(data)
+        if (code := self._received.close_code) is not None:
+            self._body.end_with(status_of_close(code))
+
+    def note_sent(self, data: bytes) -> None:
+        self._sent.feed(data)
+        if (code := self._sent.close_code) is not None:
+            self.note_closed(is_normal=not status_of_close(code))
+
+    def note_lost(self) -> None:
+        self._body.end_with(RESET)
+
+    def note_closed(self, *, is_normal: bool = False) -> None:
+        """Record the consumer's own close, which is an error only after an unanswered ping."""
+        self._body.end_with(TIMEOUT if self._sent.has_ping and not is_normal else "")
+
+
+class SocketProxy:
+    """The base of a wrapper around a library's object that carries a WebSocket's bytes."""
+
+    def __init__(self, target: Any, socket: OpenWebSocket) -> None:
+        self._target, self._socket = target, socket
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._target, name)

@@ -1,0 +1,3 @@
+"""Leaves out the libraries that shared modules import only if the application uses them."""
+
+excludedimports = ["httpx", "sanic"]

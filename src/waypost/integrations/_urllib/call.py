@@ -1,0 +1,165 @@
+"""Sends a request of ``urllib.request`` to the instances of a service.
+
+The library opens a connection for each request, so there are no pools. The caller reads the body,
+so a truncated body counts as a failure but is not retried.
+"""
+
+import copy
+import socket
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from http.client import HTTPException, InvalidURL
+from typing import Any
+from urllib.error import URLError
+from urllib.parse import urlsplit
+
+from waypost._balance import Outcome, TrackedEndpoint
+from waypost._calls.balancer import CallRouter
+from waypost._calls.call import shorter
+from waypost._calls.open_body import OpenBody
+from waypost._calls.request import HeaderItems, baggage_in, with_baggage
+from waypost._calls.route import Route
+from waypost._calls.sync_call import SyncCall
+from waypost._calls.tls import as_called, with_scheme
+from waypost._client.lanes import mark_of
+from waypost._protocol.call_target import TARGET_HEADER, target_of
+from waypost._protocol.destinations import Destination, destination_of
+from waypost._protocol.http_methods import SAFE_METHODS
+from waypost.integrations._urllib.waits import SlicedResponse
+
+Open = Callable[[Any, bool], Any]
+"""Sends an attempt's request, with TLS if the second argument is True.
+
+It must create the connection with ``request.waypost_connect(http_class, host, **options)``.
+"""
+
+
+def open_by_name(router: CallRouter, request: Any, send: Open) -> Any:
+    """Send a ``Request`` whose host is known to name a service, and return its response."""
+    url, headers = urlsplit(f"//{request.host}"), request.header_items()
+    host, mark = url.hostname or "", mark_of(baggage_in(headers), router.own_lane)
+    route = router.find(host, url.port, request.type, mark)
+    assert route is not None
+    if mark is not None:
+        headers = with_baggage(headers, mark.baggage)
+    with mark or nullcontext():
+        return _UrllibCall(router, route, request, (host, url.port), dict(headers), send).run()
+
+
+def _followed(name: str) -> Any:
+    def read(self: "_Response", *arguments: Any, **options: Any) -> Any:
+        method = getattr(super(_Response, self), name)
+        if (body := self.open_body) is None:
+            return method(*arguments, **options)
+        self.open_body = None  # These methods call each other, and a wait must count only once.
+        try:
+            part = body.read(method, *arguments, **options)
+        finally:
+            self.open_body = body
+        if self.isclosed():
+            body.close()
+        return part
+
+    return read
+
+
+class _Response(SlicedResponse):
+    open_body: OpenBody | None = None
+    read, read1, readinto, readline = map(_followed, ("read", "read1", "readinto", "readline"))
+
+    def close(self) -> None:
+        if self.open_body is not None:
+            self.open_body.close()
+        super().close()
+
+
+class _UrllibCall(SyncCall[Any]):
+    status_field = "status"
+
+    def __init__(
+        self,
+        router: CallRouter,
+        route: Route,
+        request: Any,
+        called: tuple[str, int | None],
+        headers: dict[str, str],
+        send: Open,
+    ) -> None:
+        self._request, self._called, self._headers, self._send = request, called, headers, send
+        self.needs_tls, method = request.type == "https", request.get_method()
+        is_idempotent = self.can_resend() and router.may_repeat(method, request.selector, headers)
+        super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
+
+    def headers(self) -> HeaderItems:
+        return self._headers.items()
+
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
+        instance, sent = endpoint.record.instance, copy.copy(self._request)
+        to = destination_of(instance, *self._called, self.needs_tls)
+        target = target_of(instance.service, instance.host, instance.port)
+        sent.headers = self._headers.copy()
+        sent.headers.pop("Proxy-authorization", None)  # A redirect keeps this header.
+        sent.unredirected_hdrs = {TARGET_HEADER.capitalize(): target}
+        if to.is_renamed and sent.headers.get("Host") == sent.host:
+            sent.headers["Host"] = to.authority
+        is_default = type(sent.timeout) is object  # The default timeout is a sentinel.
+        sent.timeout = shorter(socket.getdefaulttimeout() if is_default else sent.timeout, limit_s)
+        sent.waypost_connect = partial(self._connect, to)
+        response = self._send(sent, to.uses_tls)
+        if location := response.headers.get("location"):
+            if to.is_renamed:
+                location = as_called(location, to, sent.full_url)
+            if self.needs_tls:  # Prevent a downgrade.
+                location = with_scheme(location, self._called[0], "https")
+            response.headers.replace_header("location", location)
+        return response
+
+    def _connect(
+        self, to: Destination, http_class: Any, host: str, timeout: float | None, **options: Any
+    ) -> Any:
+        """Return an open connection whose socket goes to the instance."""
+
+        def open_socket(_address: object, *arguments: Any) -> socket.socket:
+            return socket.create_connection((to.host, to.port), *arguments)
+
+        # The certificate is verified for the connection's host.
+        host = to.name if to.uses_tls else host
+        connection = http_class(host, timeout=shorter(timeout, self.connect_s), **options)
+        connection._create_connection, connection.response_class = open_socket, _Response  # noqa: SLF001
+        try:
+            connection.connect()
+        except OSError as error:
+            connection.close()
+            raise self.no_instance(error) from error
+        if connection.sock is not None:  # A mock may have no socket.
+            connection.sock.settimeout(timeout)
+        return connection
+
+    def no_instance(self, why: str | OSError) -> Exception:
+        error = URLError(why)
+        # urllib raises the same type if sending fails, and a body can raise another call's error.
+        vars(error)["waypost_unsent_by"] = id(self)
+        return error
+
+    def classify(self, error: Exception) -> Outcome:
+        if getattr(error, "waypost_unsent_by", None) == id(self):
+            return "failed_before_sending"
+        if isinstance(error, InvalidURL) or not isinstance(error, OSError | HTTPException):
+            return "client_error"
+        return "failed_after_sending"
+
+    def is_timeout(self, error: Exception) -> bool:
+        return isinstance(error.reason if isinstance(error, URLError) else error, TimeoutError)
+
+    def can_resend(self) -> bool:
+        return isinstance(self._request.data, bytes | None)
+
+    def discard(self, response: Any) -> None:
+        response.close()
+
+    def has_open_body(self, response: Any) -> bool:
+        return isinstance(response, _Response) and not response.isclosed()
+
+    def follow(self, response: Any, body: OpenBody) -> None:
+        response.open_body = body

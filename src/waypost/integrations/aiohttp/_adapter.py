@@ -1,0 +1,274 @@
+"""The client middleware for aiohttp."""
+
+import asyncio
+import copy
+import sys
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import cache, partial
+from math import inf
+from time import monotonic
+from typing import Any, Final
+
+import aiohttp
+from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse, hdrs
+
+from waypost._balance import Outcome, TrackedEndpoint
+from waypost._calls.async_call import AsyncCall
+from waypost._calls.balancer import (
+    Balancer,
+    CallRouter,
+    router_of,
+)
+from waypost._calls.open_body import OpenBody
+from waypost._calls.open_websocket import is_websocket
+from waypost._calls.request import CallRequest, HeaderItems, bytes_of
+from waypost._calls.route import Route
+from waypost._calls.tls import as_called, with_scheme
+from waypost._client.lanes import mark_of
+from waypost._protocol.baggage import BAGGAGE_HEADER
+from waypost._protocol.call_target import TARGET_HEADER
+from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
+from waypost._protocol.schemes import TLS_SCHEMES
+from waypost.integrations.aiohttp._connections import Attempt, Connector
+from waypost.integrations.aiohttp._internals import call_identity, total_timeout
+from waypost.integrations.aiohttp._websockets import follow_websocket
+
+_UNSENT_ERRORS: Final = (
+    aiohttp.ClientConnectorError,
+    aiohttp.ConnectionTimeoutError,
+    aiohttp.ServerFingerprintMismatch,
+)
+_WHOLE_BODIES: Final = (bytes, aiohttp.BytesPayload)
+_failed: Final[ContextVar[tuple[ClientRequest, Exception] | None]] = ContextVar(
+    "failed", default=None
+)
+"""The task's last request and its connection error, if aiohttp must not repeat the request.
+
+aiohttp repeats an idempotent request after such an error. That would repeat all of the attempts, or
+send a used-up generator as an empty body, so the middleware raises the error again instead.
+"""
+
+
+def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
+    """Create a client middleware that sends requests to the instances of a service.
+
+    Middlewares that come later in the list see each attempt. Requests raise
+    ``aiohttp.ClientConnectorError`` if the service has no available instance. Requests to other
+    hosts are passed through unchanged.
+
+    Args:
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+
+    Returns:
+        A middleware for ``aiohttp.ClientSession(middlewares=...)``.
+    """
+    router = router_of(balancer)
+
+    async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
+        url = request.url
+        host, port = url.raw_host or "", url.explicit_port
+        mark = mark_of(",".join(request.headers.getall(BAGGAGE_HEADER, ())), router.own_lane)
+        route = router.routes.get(host) if port is None and mark is None else None
+        if route is None:
+            if (route := await router.find_async(host, port, url.scheme, mark)) is None:
+                return await handler(request)
+        elif route.service.must_catch_up():
+            # A silent registry must leave time for the call. A request's own timeout is not known.
+            total_s = request.session.timeout.total
+            with suppress(TimeoutError):
+                async with asyncio.timeout(total_s / 2 if total_s else None):
+                    await route.catch_up()
+        if (failed := _failed.get()) is not None:
+            _failed.set(None)
+            if request is not failed[0] and call_identity(request) is call_identity(failed[0]):
+                raise failed[1]
+        if mark is not None:  # A redirect gets a new request, which does not have this header.
+            request.headers.popall(BAGGAGE_HEADER, None)
+            request.headers.update({BAGGAGE_HEADER: mark.baggage} if mark.baggage else {})
+        call = _AiohttpCall(router, route, request, handler)
+        try:
+            if mark is None:
+                return await call.run()
+            with mark:
+                return await call.run()
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+            is_spent = getattr(request.body, "consumed", False)
+            if request.method in IDEMPOTENT_METHODS and (len(call.tried) > 1 or is_spent):
+                if call_identity(request) is None:  # aiohttp never repeats after the base class.
+                    raise aiohttp.ClientConnectionError(str(error)) from error
+                _failed.set((request, error))
+            raise
+
+    return middleware
+
+
+class _AiohttpCall(AsyncCall[ClientResponse]):
+    status_field = "status"
+
+    def __init__(
+        self, router: CallRouter, route: Route, request: ClientRequest, handler: ClientHandlerType
+    ) -> None:
+        url = request.url
+        self._request, self._handler, self._url = request, handler, url
+        connector: Any = request.session.connector
+        wrapper = getattr(connector and connector.connect, "__self__", None)
+        self._pools = (wrapper if type(wrapper) is Connector else Connector(connector)).pools
+        if request.proxy is not None:
+            request.update_proxy(None, None, None)
+        self._tls_name = request.server_hostname
+        self.needs_tls = url.scheme in TLS_SCHEMES
+        is_idempotent = isinstance(request.body, _WHOLE_BODIES) and (
+            request.method in IDEMPOTENT_METHODS
+            or router.may_repeat(request.method, url.path, request.headers)
+        )
+        super().__init__(router, route, is_idempotent, request.method in SAFE_METHODS)
+
+    def headers(self) -> HeaderItems:
+        return self._request.headers.items()
+
+    def describe(self, headers: dict[str, str]) -> CallRequest:
+        url = self._url
+        body: object = self._request.body
+        if isinstance(body, aiohttp.BytesPayload):  # Its ``as_bytes`` is a coroutine.
+            body = body.decode("latin-1").encode("latin-1")
+        method = self._request.method
+        return CallRequest(method, url.raw_path, url.raw_query_string, headers, bytes_of(body))
+
+    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> ClientResponse:
+        if limit_s < inf:
+            return await self._send_within(endpoint, limit_s)
+        request: Any = self._request
+        url, service = self._url, self.route.service
+        pool = self._pools.of(
+            service, endpoint, url.raw_host or "", url.explicit_port, self.needs_tls
+        )
+        to = pool.destination
+        # A hedge runs while the first attempt is still using the original request, and an outer
+        # middleware may send the original again.
+        if len(self.tried) > 1 or to.is_renamed:
+            request = copy.copy(request)
+            request.url, request.server_hostname = url, self._tls_name
+            request.headers = request.headers.copy()
+            if to.is_renamed and request.headers.get("Host") == url.host_port_subcomponent:
+                request.headers["Host"] = to.authority
+        request.headers[TARGET_HEADER] = pool.target
+        request.waypost_attempt = attempt = Attempt(self, endpoint, url, pool)
+        try:
+            response = await self._handler(request)
+        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
+            if attempt.use is not None and attempt.use.chunked_type is not None:
+                pool.reuse.note_closed()
+            raise
+        finally:
+            request.waypost_attempt = None
+        headers = response.headers
+        if (use := attempt.use) is not None:
+            use.responded_s, is_chunked = monotonic(), hdrs.TRANSFER_ENCODING in headers
+            use.chunked_type = headers.get(hdrs.CONTENT_TYPE, "") if is_chunked else None
+        if location := headers.get(hdrs.LOCATION):
+            if to.is_renamed:
+                location = as_called(location, to, str(url))
+            if self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
+                location = with_scheme(location, url.raw_host or "", "https")
+            if location != headers[hdrs.LOCATION]:
+                _set_location(response, location)
+        if self.is_idempotent and not response.content.is_eof():
+            await _read_ahead(response)
+        return response
+
+    async def _send_within(self, endpoint: TrackedEndpoint, limit_s: float) -> ClientResponse:
+        limit = asyncio.timeout(limit_s)
+        try:
+            async with limit:
+                return await self.send(endpoint, inf)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise aiohttp.SocketTimeoutError(
+                f"The instance did not respond within {limit_s:.3g} s."
+            ) from None
+
+    async def discard(self, response: ClientResponse) -> None:
+        response.close()
+
+    def classify(self, error: Exception) -> Outcome:
+        if isinstance(error, _UNSENT_ERRORS):
+            return "failed_before_sending"
+        if isinstance(error, TimeoutError) and not isinstance(error, aiohttp.ServerTimeoutError):
+            self.ends_s = 0  # The session's total timeout has expired, so don't retry.
+        is_failure = isinstance(error, aiohttp.ClientError | OSError)
+        return "failed_after_sending" if is_failure else "client_error"
+
+    def is_timeout(self, error: Exception) -> bool:
+        return isinstance(error, TimeoutError)
+
+    def can_resend(self) -> bool:
+        return isinstance(self._request.body, _WHOLE_BODIES)
+
+    def has_open_body(self, response: ClientResponse) -> bool:
+        return response.connection is not None
+
+    def follow(self, response: ClientResponse, body: OpenBody) -> None:
+        assert response.connection is not None
+        if is_websocket(response.status, response.headers):
+            follow_websocket(response.connection, body)
+            return
+        # After status 101, the connection carries another protocol, whose lifetime is no latency.
+        end = body.close if response.status == 101 else partial(_end, response.content, body)
+        response.connection.add_callback(end)
+
+    def no_instance(self, why: str) -> Exception:
+        return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))
+
+
+def _end(content: aiohttp.StreamReader, body: OpenBody) -> None:
+    """End an attempt whose response has released its connection."""
+    error = content.exception()
+    if content.is_eof():
+        body.arrive()
+    # aiohttp sets a plain ClientConnectionError when the caller closes the response.
+    elif error is not None and type(error) is not aiohttp.ClientConnectionError:
+        body.fail(error)
+    elif isinstance(cause := sys.exception(), asyncio.CancelledError | TimeoutError):
+        if isinstance(cause, TimeoutError) or not content.total_bytes:
+            body.fail(asyncio.CancelledError())
+        else:  # The caller may merely have stopped a stream that was still flowing.
+            body.arrive()
+    else:
+        body.close()
+
+
+def _set_location(response: Any, location: str) -> None:
+    read_only, headers = response.headers.__class__, response.headers.copy()
+    headers["Location"] = location
+    response.__class__ = _with_writable_headers(response.__class__)
+    response.headers = read_only(headers)
+
+
+@cache
+def _with_writable_headers(kind: type) -> type:
+    """Return a subclass of a response class in which ``headers`` is an ordinary attribute."""
+    return type(kind.__name__, (kind,), {"headers": None})
+
+
+async def _read_ahead(response: ClientResponse) -> None:
+    """Wait for the complete response body, if the body fits in the read buffer.
+
+    This detects a truncated response while the request can still be retried.
+    """
+    body, length = response.content, response.content_length
+    room, _ = body.get_read_buffer_limits()
+    if length is None or length > room or "Content-Encoding" in response.headers:
+        return
+    if (timeout := total_timeout(response)) is None:
+        return
+    try:
+        if (error := body.exception()) is not None:
+            raise error
+        with timeout:  # Unlike read(), wait_eof() ignores the session's total timeout.
+            await body.wait_eof()
+    except BaseException:
+        response.close()
+        raise

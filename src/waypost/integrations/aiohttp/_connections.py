@@ -1,0 +1,187 @@
+"""The connections from aiohttp to instances.
+
+A middleware can see neither a request's timeouts nor its connection. This module therefore wraps
+``connect`` of the session's connector. The wrapper does not affect requests to other hosts.
+
+A request has the instance's address only while it connects, so tracers and middlewares see its URL.
+"""
+
+import selectors
+from functools import partial
+from math import inf
+from typing import Any
+
+import msgspec
+from aiohttp import ClientTimeout
+from aiohttp.connector import Connection
+from yarl import URL
+
+from waypost._balance import ServicePool, TrackedEndpoint
+from waypost._calls.async_call import AsyncCall
+from waypost._calls.call import shorter
+from waypost._calls.instance_pools import InstancePools
+from waypost._calls.reuse import is_too_old, reuse_of
+from waypost._protocol.addresses import Address
+from waypost._protocol.call_target import target_of
+from waypost._protocol.destinations import Destination
+from waypost.model import Instance
+
+
+class InstancePool:
+    """The connections in aiohttp's pool whose latest request went to one instance."""
+
+    def __init__(self, instance: Instance, to: Destination) -> None:
+        self.destination = to
+        scheme = "https" if to.uses_tls else "http"
+        self.origin = URL(f"{scheme}://{Address(to.host, to.port)}", encoded=True)
+        self.target = target_of(instance.service, instance.host, instance.port)
+        self.reuse = reuse_of(to.host, to.port)
+        self.is_closed = False
+        self.connections: dict[Any, Connection] = {}
+        """The latest use of each protocol. A ``Connection`` loses its protocol on release."""
+
+    def is_busy(self) -> bool:
+        return any(each.protocol is not None for each in self.connections.values())
+
+    def forget_closed(self) -> None:
+        self.connections = {key: use for key, use in self.connections.items() if key.is_connected()}
+
+    def close(self) -> None:
+        self.is_closed = True
+        while self.connections:
+            # With TLS, ``close`` would keep the socket open until the instance responds.
+            self.connections.popitem()[0].abort()
+
+
+class LatestUse(msgspec.Struct):
+    """The latest request on a connection, which is the protocol's attribute ``waypost_use``."""
+
+    pool: InstancePool
+    instances: ServicePool
+    endpoint: TrackedEndpoint
+    responded_s: float = inf
+    chunked_type: str | None = None
+    """The content type of the latest response, if that response was chunked."""
+
+
+class Attempt(msgspec.Struct):
+    """One request to one instance, which is the request's attribute ``waypost_attempt``."""
+
+    call: AsyncCall[Any]
+    endpoint: TrackedEndpoint
+    url: URL
+    pool: InstancePool
+    use: LatestUse | None = None
+    """The state of the connection, once the attempt has one."""
+
+
+class Connector:
+    """Replaces the ``connect`` and ``close`` methods of an aiohttp connector."""
+
+    def __init__(self, connector: Any) -> None:
+        if connector is None:
+            raise RuntimeError("Session is closed")  # This is aiohttp's own error.
+        self._connect, self._close = connector.connect, connector.close
+        connector.connect, connector.close = self.connect, self.close
+        # Calls in flight include those that wait for the connector's limit, without a connection.
+        self.pools = InstancePools(InstancePool, InstancePool.is_busy)
+        self._cached: tuple[object, float, object] = None, inf, None
+        """The latest timeout and connect limit, and the timeout that combines them."""
+
+    def close(self, **options: Any) -> Any:
+        self.pools.take_all()  # They must no longer count toward the process's limit.
+        return self._close(**options)
+
+    async def connect(self, req: Any, traces: Any, timeout: ClientTimeout) -> Any:
+        attempt: Attempt | None = getattr(req, "waypost_attempt", None)
+        url, tls_name = req.url, req.server_hostname
+        # A later middleware may have sent the request to another host.
+        if attempt is None or (url is not attempt.url and url.raw_host != attempt.url.raw_host):
+            connection = await self._connect(req, traces=traces, timeout=timeout)
+            if latest := getattr(connection.protocol, "waypost_use", None):
+                latest.pool.connections.pop(connection.protocol, None)
+            return connection
+        call, to = attempt.call, attempt.pool.destination
+        call.note_total(timeout.total or inf)
+        original, connect_s, limited = self._cached
+        if original is not timeout or connect_s != call.connect_s:
+            limited = _limited(timeout, call.connect_s)
+            self._cached = timeout, call.connect_s, limited
+        req.url = attempt.pool.origin
+        req.server_hostname = (tls_name or to.name) if to.uses_tls else None
+        try:
+            while True:
+                connection = await self._connect(req, traces=traces, timeout=limited)
+                protocol = connection.protocol
+                use: LatestUse | None = getattr(protocol, "waypost_use", None)
+                if use is None or use.pool is not attempt.pool or use.pool.is_closed:
+                    use = self._claim(protocol, use, attempt)
+                if use is None or (
+                    call.checks_age
+                    and is_too_old(attempt.endpoint, use.responded_s, partial(_is_open, protocol))
+                ):
+                    connection.close()
+                    continue
+                use.pool.connections[protocol] = connection
+                for unused in self.pools.take_unused():
+                    unused.close()
+                if use.chunked_type is None or await _may_follow_chunks(connection, use):
+                    attempt.use = use
+                    return connection
+        finally:
+            req.url, req.server_hostname = url, tls_name
+
+    def _claim(self, protocol: Any, latest: LatestUse | None, attempt: Attempt) -> LatestUse | None:
+        """Move a connection to the attempt's pool. Return None if the attempt must not use it."""
+        call, endpoint, url = attempt.call, attempt.endpoint, attempt.url
+        service = call.route.service
+        # The attempt's pool may have been closed while the attempt had no connection.
+        pool = self.pools.of(
+            service, endpoint, url.raw_host or "", url.explicit_port, call.needs_tls
+        )
+        use = LatestUse(pool, service.pool, endpoint)
+        if latest is not None:
+            latest.pool.connections.pop(protocol, None)
+            # aiohttp pools connections by address. If the previous instance stopped while this
+            # process was frozen, its connection may still look open. The previous pool may
+            # also have been closed while aiohttp was running a trace callback.
+            has_left = latest.instances.find(latest.endpoint.id) is not latest.endpoint
+            if has_left or not protocol.is_connected():
+                return None
+            use.responded_s, use.chunked_type = latest.responded_s, latest.chunked_type
+        protocol.waypost_use = use
+        pool.forget_closed()
+        return use
+
+
+def _is_open(protocol: Any) -> bool:
+    """Check the socket, because an event loop that was blocked has not seen the server close it."""
+    if not (protocol.is_connected() and (sock := protocol.transport.get_extra_info("socket"))):
+        return False
+    with selectors.DefaultSelector() as selector:
+        selector.register(sock, selectors.EVENT_READ)
+        return not selector.select(0)
+
+
+async def _may_follow_chunks(connection: Any, use: LatestUse) -> bool:
+    """Check a connection that has carried a chunked response, and close it if it is unsafe."""
+    protocol, is_safe = connection.protocol, False
+    try:
+        is_safe = await use.pool.reuse.allows_async(
+            use.chunked_type or "", lambda: not protocol.is_connected()
+        )
+    finally:
+        if not is_safe:
+            connection.close()
+    return is_safe
+
+
+def _limited(timeout: ClientTimeout, connect_s: float) -> ClientTimeout:
+    # ``sock_connect`` excludes the name lookup and the wait for a free slot in the pool.
+    return ClientTimeout(
+        total=timeout.total,
+        connect=timeout.connect,
+        sock_read=timeout.sock_read,
+        sock_connect=shorter(timeout.sock_connect or None, connect_s),
+        ceil_threshold=timeout.ceil_threshold,
+    )

@@ -1,0 +1,93 @@
+"""Patches Celery's worker, and observes its queues and its connection to the broker."""
+
+from importlib import import_module
+from typing import Any, cast
+
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._serving.hook import Hook
+from waypost._serving.observer import Observer
+from waypost._serving.settings import service_of
+from waypost._serving.sockets import Listening
+from waypost.errors import WaypostError
+from waypost.integrations._patches import automatic, warn
+from waypost.integrations._servers.hooking import wrap
+from waypost.model import split_lane
+
+
+def install(module: Any) -> None:
+    wrap(module, "WorkController.setup_instance", _setup)
+
+
+def _setup(wrapped: Any, worker: Any, args: Any, kwargs: Any) -> Any:
+    """Add the automatic hooks, after the worker has imported the tasks."""
+    for name, options in automatic.items():
+        try:
+            if service_of(name) not in _hooked_services(worker.app):
+                add_hook(worker.app, Hook(name, options, is_in_code=False))
+        except WaypostError as error:
+            warn(f"{name} runs under Celery, but gets no hook. {error}")
+    return wrapped(*args, **kwargs)
+
+
+def _hooked_services(app: Any) -> set[str]:
+    return cast("set[str]", app.__dict__.setdefault("_waypost_services", set()))
+
+
+def add_hook(app: Any, hook: Hook) -> None:
+    """Observe each worker of an application, and give its tasks their lanes."""
+    from waypost._calls.balancer import Balancer, router_of
+    from waypost.integrations.celery._lanes import mark_published_tasks, serve_in_lane
+
+    service, lane = split_lane(hook.name)
+    _hooked_services(app).add(service_of(service))
+    mark_published_tasks(app, service, router_of(Balancer(hook.settings.options.get("registry"))))
+    serve_in_lane(app, lane.lower())
+    _observe(app, hook)
+
+
+def _observe(app: Any, hook: Hook) -> None:
+    signals, observers = import_module("celery.signals"), list[Observer]()
+
+    def starting(instance: Any, **_: object) -> None:
+        if instance.app is app and not observers:
+            observers.append(observer := Observer(hook, "Celery"))
+            # The broker holds the tasks, so the worker needs no drain.
+            observer.hold_signal = lambda: None
+
+    def ready(sender: Any, **_: object) -> None:
+        starting(sender)  # An embedded worker sends no earlier signal.
+        for observer in observers if sender.app is app else ():
+            observer.describe(
+                [queue.name for queue in sender.task_consumer.queues], {"celery": sender.hostname}
+            )
+            observer.serve(
+                [Listening("", hook.settings.get("port", PLACEHOLDER_PORT))], protocol=""
+            )
+
+    def stopping(**_: object) -> None:
+        while observers:
+            observers.pop().close()
+
+    # Celery stops its consumer steps when it loses the broker, and starts them after reconnecting.
+    class BrokerHealth(import_module("celery.bootsteps").StartStopStep):  # type: ignore[misc]
+        name = f"waypost.{hook.name}"
+        # Steps stop in reverse order. These steps can wait for the broker while they stop, so this
+        # step must start after them.
+        requires = (
+            "celery.worker.consumer.control:Control",
+            "celery.worker.consumer.gossip:Gossip",
+            "celery.worker.consumer.heart:Heart",
+        )
+
+        def start(self, _: object) -> None:
+            for observer in observers:
+                observer.set_unable("")
+
+        def stop(self, _: object) -> None:
+            for observer in observers:
+                observer.set_unable("the Celery worker has lost its broker")
+
+    app.steps["consumer"].add(BrokerHealth)
+    signals.celeryd_after_setup.connect(starting, weak=False)
+    signals.worker_ready.connect(ready, weak=False)
+    signals.worker_shutting_down.connect(stopping, weak=False)

@@ -1,0 +1,53 @@
+"""Patches the constructors of gRPC's blocking and asyncio channels.
+
+Tracers replace functions such as ``grpc.insecure_channel``, and programs import them by name. All
+of those functions call the constructors. A channel that already exists keeps using DNS.
+"""
+
+from typing import Any, Final
+
+from waypost.integrations._client_patches import balancer_for, is_service
+
+_PARAMETERS: Final = "target", "options", "credentials", "compression", "interceptors"
+
+
+def install(module: Any, registry: Any) -> None:
+    kind = module.Channel
+    code = kind.__init__.__code__
+    if code.co_varnames[1 : code.co_argcount] not in (_PARAMETERS, _PARAMETERS[:-1]):
+        raise TypeError("Channel has unknown parameters")
+
+    def new(cls: Any, *arguments: Any, **keywords: Any) -> Any:
+        settings = dict(zip(_PARAMETERS, arguments, strict=False)) | keywords
+        target = str(settings.pop("target", "")).removeprefix("dns:///").removeprefix("dns:")
+        if cls is not kind or not is_service(target) or _is_for_instance(settings["options"]):
+            return object.__new__(cls)
+        return _channel(module, target.partition(":")[0].removesuffix("."), registry, settings)
+
+    kind.__new__ = staticmethod(new)
+
+
+def _is_for_instance(options: Any) -> bool:
+    """Return True for the adapter's channel to an instance whose own host ends in ".waypost"."""
+    from waypost._protocol.call_target import TARGET_HEADER
+
+    return TARGET_HEADER in str(dict(options).get("grpc.secondary_user_agent"))
+
+
+def _channel(module: Any, name: str, registry: Any, settings: dict[str, Any]) -> Any:
+    import grpc
+
+    from waypost.integrations.grpc._internals import expose_interceptors
+    from waypost.integrations.grpc._sync_channel import SyncChannel
+    from waypost.integrations.grpc.aio import _AioChannel  # pyright: ignore[reportPrivateUsage]
+
+    api: Any = grpc
+    if settings["credentials"] is not None:
+        settings["credentials"] = api.ChannelCredentials(settings["credentials"])
+    if "interceptors" not in settings:
+        return SyncChannel(api, name, balancer_for(registry), **settings)
+    # A tracer has already added its interceptors. The functions in ``module`` add none.
+    settings["interceptors"] = list(settings["interceptors"] or ())
+    channel = _AioChannel(module, name, balancer_for(registry), **settings)
+    expose_interceptors(channel, settings["interceptors"])
+    return channel

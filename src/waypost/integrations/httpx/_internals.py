@@ -1,0 +1,48 @@
+"""All uses of the private attributes of httpx, httpcore, httpx2 and httpcore2."""
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from waypost.integrations._library_changes import warn_of_missing
+
+
+def wrap_network_backend(
+    module: Any, transport: Any, wrap: Callable[[Any, Any], Any], consequence: str
+) -> bool:
+    """Replace a transport's network backend with ``wrap(backend, httpcore)``.
+
+    httpx does not pass httpcore's ``network_backend`` option on. ``consequence`` describes a call
+    without the wrapper. Return False if the backend cannot be replaced.
+    """
+    # httpx imports httpcore when it creates a transport.
+    httpcore = sys.modules.get(module.__name__.replace("httpx", "httpcore"))
+    if httpcore is None or not hasattr(transport, "_pool"):
+        warn_of_missing(module, f"{type(transport).__name__}._pool", consequence)
+    elif not hasattr(pool := transport._pool, "_network_backend"):
+        warn_of_missing(httpcore, f"{type(pool).__name__}._network_backend", consequence)
+    else:
+        pool._network_backend = wrap(pool._network_backend, httpcore)
+        return True
+    return False
+
+
+def proxy_transport(module: Any, client: Any, url: Any) -> Any:
+    """Return the transport of the proxy that ``client`` uses for a URL, or None if it uses none."""
+    try:
+        find, direct = client._transport_for_url, client._transport
+    except AttributeError as error:
+        warn_of_missing(
+            module,
+            f"{type(client).__name__}.{error.name}",
+            "requests to hosts that are not services ignore the options uds, local_address, "
+            "retries and socket_options",
+        )
+        # A direct connection could bypass a proxy, so let the client choose. The caller's own
+        # client has already applied the credentials.
+        send = partial(client.send, stream=True, auth=module.Auth())
+        return SimpleNamespace(handle_request=send, handle_async_request=send)
+    transport = find(url)
+    return None if transport is direct else transport

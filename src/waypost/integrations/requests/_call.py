@@ -1,0 +1,155 @@
+"""Sends a request of the requests library to the instances of a service."""
+
+from collections.abc import Mapping
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+from urllib.parse import urlsplit
+
+import requests
+from requests.adapters import HTTPAdapter
+from urllib3 import exceptions
+
+from waypost._balance import TrackedEndpoint
+from waypost._calls.balancer import CallRouter
+from waypost._calls.instance_pools import InstancePools
+from waypost._calls.request import text_of
+from waypost._calls.route import Route
+from waypost._calls.tls import as_called, with_scheme
+from waypost._client.lanes import mark_of
+from waypost._protocol.baggage import BAGGAGE_HEADER
+from waypost._protocol.destinations import Destination
+from waypost.integrations.urllib3._call import Urllib3Call
+from waypost.integrations.urllib3._connections import InstanceManager
+from waypost.integrations.urllib3._retry import run_with_retry
+
+
+def send_by_name(
+    adapter: HTTPAdapter,
+    router: CallRouter,
+    pools: "InstancePools[InstanceAdapter]",
+    request: requests.PreparedRequest,
+    options: Mapping[str, Any],
+) -> requests.Response | None:
+    """Send a request with the retries of ``adapter``. Return None if it is not for a service."""
+    url = urlsplit(request.url or "")
+    host, port = url.hostname or "", url.port
+    mark = mark_of(text_of(request.headers.get(BAGGAGE_HEADER, "")), router.own_lane)
+    route = router.find(host, port, url.scheme, mark)
+    if route is None:
+        return None
+    for pool in pools.take_unused():
+        pool.manager.disconnect()
+    sent = request
+    if mark is not None:  # Don't let a redirect or another thread see the mark.
+        sent = request.copy()
+        sent.headers.pop(BAGGAGE_HEADER, None)
+        sent.headers.update({BAGGAGE_HEADER: mark.baggage} if mark.baggage else {})
+    if "Proxy-Authorization" in sent.headers:  # A redirect adds the credentials for a proxy.
+        sent = sent.copy()
+        del sent.headers["Proxy-Authorization"]
+    target, called = f"{url.path}?{url.query}", (host, port, url.scheme == "https")
+    new_call = partial(_RequestsCall, router, pools, route, sent, target, called, options)
+    with mark or nullcontext():
+        response = run_with_retry(
+            new_call, adapter.max_retries, request.method or "", url.path, request.body
+        )
+    # Digest authentication resends requests through ``response.connection``. Point the
+    # attribute at the adapter so that those requests are load balanced too.
+    response.connection, response.request = adapter, request
+    return response
+
+
+class InstanceAdapter(HTTPAdapter):
+    """The adapter for one instance. It calls the hooks of ``like``, which may be a subclass."""
+
+    waypost_is_instance = True
+
+    def __init__(self, destination: Destination, like: HTTPAdapter) -> None:
+        super().__init__()
+        self._like = like
+        defaults = like.poolmanager.connection_pool_kw
+        self.poolmanager = self.manager = InstanceManager(destination, defaults)
+        self.destination = destination
+
+    def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
+        # requests turns verification off if the URL's scheme is http, so pass the pool's scheme.
+        self._like.cert_verify(conn, f"{conn.scheme}:{url.partition(':')[2]}", verify, cert)
+
+    def add_headers(self, request: Any, **options: Any) -> None:
+        self._like.add_headers(request, **options)
+
+    def build_response(self, req: Any, resp: Any) -> requests.Response:
+        response = self._like.build_response(req, resp)
+        if self.destination.is_renamed and (location := response.headers.get("location")):
+            response.headers["location"] = as_called(location, self.destination, str(req.url))
+        if self.destination.uses_tls and response.is_redirect:
+            # Keep the caller's scheme. That prevents a downgrade of an https:// call, and lets an
+            # http:// call continue in a session that has the adapter mounted only for http://.
+            url, headers = urlsplit(str(req.url)), response.headers
+            host = url.hostname or ""
+            headers["location"] = with_scheme(headers["location"], host, url.scheme)
+        return response
+
+    def build_connection_pool_key_attributes(
+        self, request: Any, verify: Any, cert: Any = None
+    ) -> Any:
+        return self._like.build_connection_pool_key_attributes(request, verify, cert)
+
+
+class _RequestsCall(Urllib3Call[requests.Response]):
+    status_field = "status_code"
+
+    def __init__(
+        self,
+        router: CallRouter,
+        pools: InstancePools[InstanceAdapter],
+        route: Route,
+        request: requests.PreparedRequest,
+        target: str,
+        called: tuple[str, int | None, bool],
+        options: Mapping[str, Any],
+    ) -> None:
+        self._pools, self._request, self._options = pools, request, options
+        self._called, self.needs_tls = called, called[2]
+        super().__init__(router, route, request.method or "", target, request.headers, request.body)
+
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> requests.Response:
+        options: dict[str, Any] = {
+            **self._options,
+            "timeout": self.prepare(endpoint, self._options["timeout"], limit_s),
+        }
+        pool, request = self._pools.of(self.route.service, endpoint, *self._called), self._request
+        if pool.manager.host_header and "Host" not in request.headers:
+            request = request.copy()
+            request.headers["Host"] = pool.manager.host_header
+        response = pool.send(request, **options)
+        if not options["stream"]:
+            _ = response.content  # Read the body now, so that truncation counts as a failure.
+        return response
+
+    def discard(self, response: requests.Response) -> None:
+        response.close()
+
+    def raw(self, response: requests.Response) -> Any:
+        return response.raw
+
+    def cause(self, error: Exception) -> Exception:
+        wrapped = (
+            error.args[0] if isinstance(error, requests.RequestException) and error.args else None
+        )
+        return super().cause(wrapped) if isinstance(wrapped, Exception) else error
+
+    def is_seen_by_retry(self, error: Exception) -> bool:
+        # requests reads the body after its retries. Errors from that read have no request.
+        return getattr(error, "request", None) is not None
+
+    def exhausted(self, error: exceptions.MaxRetryError, last: Exception | None) -> Exception:
+        kind: Any = requests.exceptions.RetryError if last is None else type(last)
+        if isinstance(last, requests.ReadTimeout):
+            kind = requests.ConnectionError
+        final: Exception = kind(error, request=self._request)
+        return final
+
+    def no_instance(self, why: str) -> Exception:
+        return requests.ConnectionError(self.unreachable(why), request=self._request)

@@ -1,0 +1,209 @@
+"""The connections from urllib3 and requests to instances.
+
+Pools and connections have the host of the caller's URL, which tracers and mocks read. Only the
+socket goes to the instance. In addition, the connect timeout can be shortened without affecting
+uploads, errors before the request are marked, requests name their target, the rules in ``reuse``
+apply, and connections wait in slices for hedging (see ``sync_call``).
+"""
+
+import http.client
+from contextvars import ContextVar
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
+
+import urllib3
+from urllib3 import Timeout, connection, connectionpool
+
+from waypost._balance import TrackedEndpoint
+from waypost._calls.call import shorter
+from waypost._calls.reuse import is_too_old, reuse_of
+from waypost._calls.sync_call import (
+    SENT_AT_ONCE_BYTES,
+    current_side,
+    send_all,
+)
+from waypost._protocol.call_target import TARGET_HEADER
+from waypost._protocol.destinations import Destination
+from waypost.integrations._urllib.waits import SlicedResponse
+from waypost.integrations.urllib3._internals import RedirectedPool, use_pools
+
+attempt: Final = ContextVar[tuple[int, float, str, TrackedEndpoint | None]](
+    "waypost_attempt", default=(0, inf, "", None)
+)
+"""The current call's id, connect limit and target, and its instance if it has ``checks_age``.
+
+The limit includes the TLS handshake. urllib3's connect timeout also applies while the request body
+is sent, so it cannot be shortened.
+"""
+_UNSENT: Final = "waypost_unsent_by"
+
+if TYPE_CHECKING:
+    _Base = connection.HTTPConnection
+    _pooled = connection
+else:
+    _Base = object
+    _pooled = connectionpool  # During a cassette, vcrpy replaces the classes in ``connection``.
+
+
+def mark_unsent(error: Exception, call_id: int) -> None:
+    """Record that no application has seen the request of the call that raised an error."""
+    setattr(error, _UNSENT, call_id)
+
+
+def is_unsent(error: object, call_id: int) -> bool:
+    """Return True if the error occurred while the call was connecting.
+
+    The type of the error does not show this. urllib3 raises the same types for a failed TLS
+    handshake as for a failed response, and a request body can raise the error of another call.
+    """
+    return isinstance(error, BaseException) and (
+        getattr(error, _UNSENT, None) == call_id
+        or any(is_unsent(inner, call_id) for inner in (error.__cause__, *error.args))
+    )
+
+
+class InstanceConnection(_Base):
+    response_class: type[http.client.HTTPResponse] = SlicedResponse
+    address: tuple[str, int]
+    _chunked_type: str | None = None
+    """The content type of the previous response, if that response was chunked."""
+    _responded_s = inf
+
+    def connect(self) -> None:
+        self._chunked_type = None
+        timeout_s = Timeout.resolve_default_timeout(self.timeout)
+        call_id, limit_s, _, _ = attempt.get()
+        self.timeout = shorter(timeout_s, limit_s)
+        try:
+            super().connect()
+        except Exception as error:
+            mark_unsent(error, call_id)
+            raise
+        finally:
+            self.timeout = timeout_s
+        self.sock.settimeout(timeout_s)
+
+    def endheaders(self, *arguments: Any, **options: Any) -> None:
+        # The caller's headers are shared with a hedge, and copying them would take longer.
+        http.client.HTTPConnection.putheader(self, TARGET_HEADER, attempt.get()[2])
+        super().endheaders(*arguments, **options)
+
+    def send(self, data: Any) -> None:
+        if (side := current_side.get()) is None:
+            super().send(data)
+            return
+        if self.sock is None:
+            self.connect()
+        if len(data) > SENT_AT_ONCE_BYTES and hasattr(self.sock, "send"):  # pyOpenSSL has none.
+            send_all(self.sock, data, self.timeout)
+            return
+        if side.is_hedge:  # Don't send a hedge that has lost while it was connecting.
+            side.call.check(is_hedge=True)
+        super().send(data)
+
+    def getresponse(self) -> Any:
+        try:
+            response = super().getresponse()
+        except ConnectionError:
+            if self._chunked_type is not None:
+                reuse_of(*self.address).note_closed()
+            raise
+        self._responded_s = monotonic()
+        self._chunked_type = response.headers.get("content-type", "") if response.chunked else None
+        return response
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the connection can be reused. The pool checks this before each request."""
+        endpoint = attempt.get()[3]
+        if endpoint and is_too_old(endpoint, self._responded_s, self._is_open):
+            return False
+        if self._chunked_type is not None and self.sock is not None:
+            reuse = reuse_of(*self.address)
+            if not reuse.allows(self._chunked_type, lambda: not self._is_open()):
+                return False
+        return super().is_connected
+
+    def _is_open(self) -> bool:
+        return super().is_connected
+
+
+# These classes have the names of urllib3's classes, because the names appear in error messages.
+class HTTPConnection(InstanceConnection, _pooled.HTTPConnection):
+    pass
+
+
+class HTTPSConnection(InstanceConnection, _pooled.HTTPSConnection):
+    pass
+
+
+def _unless_replaced(own: type, pool_class: Any) -> Any:
+    """Return a ``ConnectionCls`` that gives way to a test tool's stub, such as that of vcrpy."""
+    return property(
+        lambda _: own if issubclass(own, pool_class.ConnectionCls) else pool_class.ConnectionCls
+    )
+
+
+class HTTPConnectionPool(RedirectedPool):
+    ConnectionCls: Any = _unless_replaced(HTTPConnection, urllib3.HTTPConnectionPool)
+
+
+class HTTPSConnectionPool(RedirectedPool, urllib3.HTTPSConnectionPool):
+    ConnectionCls: Any = _unless_replaced(HTTPSConnection, urllib3.HTTPSConnectionPool)
+
+
+class InstanceManager(urllib3.PoolManager):
+    """The pools of one instance, which connect to that instance for any URL.
+
+    Attributes:
+        destination: The instance's address and name.
+        host_header: The ``Host`` to add to requests, or "" if urllib3 derives the right one.
+    """
+
+    def __init__(self, destination: Destination, defaults: dict[str, Any]) -> None:
+        super().__init__()
+        self.destination, self.connection_pool_kw = destination, defaults
+        address = destination.host, destination.port
+        self._keeps_host = use_pools(
+            self,
+            http=partial(HTTPConnectionPool, address),
+            https=partial(HTTPSConnectionPool, address),
+        )
+        is_derived = self._keeps_host and not destination.is_renamed
+        self.host_header = "" if is_derived else destination.authority
+        self._latest: tuple[object, Any] = None, None
+        """The latest lookup and its pool. urllib3's lookup takes 3% of a call's CPU time."""
+
+    def connection_from_host(
+        self,
+        host: str | None,
+        port: int | None = None,
+        scheme: str | None = "http",
+        pool_kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        lookup = host, port, pool_kwargs, self.connection_pool_kw.copy()
+        latest, pool = self._latest
+        if lookup == latest:
+            return pool
+        to, options = self.destination, dict(pool_kwargs or {})
+        if to.uses_tls:
+            name = self.connection_pool_kw.get("server_hostname") or to.name
+            options.setdefault("server_hostname", name)
+            # The default port of the URL's scheme must not appear in ``Host``.
+            scheme, port = "https", None if (scheme, port) == ("http", 80) else port
+        if not self._keeps_host:
+            host, port = to.host, to.port
+        pool = super().connection_from_host(host, port, scheme, options)
+        self._latest = lookup, pool
+        return pool
+
+    def disconnect(self) -> None:
+        """Close the connections, which ``clear`` leaves open for as long as a response exists."""
+        for key in self.pools.keys():  # noqa: SIM118 (the container cannot be iterated)
+            self.pools[key].close()
+
+    def clear(self) -> None:
+        super().clear()
+        self._latest = None, None

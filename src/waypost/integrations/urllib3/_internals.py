@@ -1,0 +1,59 @@
+"""All uses of the private and undocumented attributes of urllib3."""
+
+import weakref
+from functools import partial
+from typing import Any
+
+import urllib3
+
+from waypost.integrations._library_changes import warn_of_missing
+
+# During a cassette, vcrpy replaces the class in ``urllib3.connection``.
+PlainConnection: Any = vars(urllib3.connectionpool)["HTTPConnection"]
+
+
+class RedirectedPool(urllib3.HTTPConnectionPool):
+    """A pool whose connections keep its host and port, but open their sockets to ``address``."""
+
+    waypost_is_instance = True
+
+    def __init__(self, address: tuple[str, int], *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.address = address
+
+    def _new_conn(self) -> Any:
+        # Set attributes instead of overriding a method, because the connection may be vcrpy's stub,
+        # which passes them on. A reference cycle would keep a dropped connection open.
+        connection: Any = super()._new_conn()
+        connection.address = self.address
+        connection._new_conn = partial(_open_socket, weakref.proxy(connection))
+        return connection
+
+
+def _open_socket(connection: Any) -> Any:
+    return PlainConnection(
+        *connection.address,
+        timeout=connection.timeout,
+        source_address=connection.source_address,
+        socket_options=connection.socket_options,
+    )._new_conn()
+
+
+def use_pools(manager: Any, **by_scheme: Any) -> bool:
+    """Make a ``PoolManager`` create ``RedirectedPool`` objects. Return False if it cannot."""
+    for owner, name in (
+        (manager, "PoolManager.pool_classes_by_scheme"),
+        (urllib3.HTTPConnectionPool, "HTTPConnectionPool.ConnectionCls"),
+        (urllib3.HTTPConnectionPool, "HTTPConnectionPool._new_conn"),
+        (PlainConnection, "HTTPConnection._new_conn"),
+    ):
+        if not hasattr(owner, name.partition(".")[2]):
+            warn_of_missing(
+                urllib3,
+                name,
+                "calls through urllib3 and requests are not hedged, fail if their instance is "
+                "unreachable, and show its address to tracers and mocks",
+            )
+            return False
+    manager.pool_classes_by_scheme = by_scheme
+    return True

@@ -1,0 +1,113 @@
+"""The urllib3 connection pool for a whole service."""
+
+from collections.abc import Mapping
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, Final
+
+import urllib3
+from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry
+
+from waypost._balance import TrackedEndpoint
+from waypost._calls.balancer import CallRouter
+from waypost._calls.instance_pools import InstancePools
+from waypost._calls.request import baggage_in, text_of, with_baggage
+from waypost._calls.route import Route
+from waypost._calls.service_names import host_header
+from waypost._calls.tls import as_called, with_scheme
+from waypost._client.lanes import mark_of
+from waypost.integrations.urllib3._call import Urllib3Call
+from waypost.integrations.urllib3._retry import run_with_retry
+
+_NO_RETRY: Final = Retry(False)
+
+
+class NamedPool(HTTPConnectionPool):
+    """A connection pool that represents a whole service and forwards requests to its instances.
+
+    urllib3 only sees the service name as the host, so redirects keep using that name.
+    """
+
+    def __init__(
+        self,
+        defaults: Mapping[str, Any],
+        headers: Mapping[str, str],
+        router: CallRouter,
+        instance_pools: InstancePools[Any],
+        route: Route,
+        scheme: str | None,
+        host: str,
+        port: int | None,
+    ) -> None:
+        self.router, self.instance_pools = router, instance_pools
+        self.defaults, self.route, self.headers = defaults, route, headers
+        self.scheme, self.host, self.port, self.pool = scheme or "http", host, port, None
+
+    def urlopen(self, method: str, url: str, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
+        defaults = self.defaults
+        retries = Retry.from_int(options.pop("retries", None), default=defaults.get("retries"))
+        headers: Any = options.get("headers") or {}
+        options["headers"] = headers
+        timeout = options.pop("timeout", defaults.get("timeout"))
+        route, router = self.route, self.router
+        mark = mark_of(baggage_in(headers.items()), router.own_lane)
+        if mark is not None or route.service.is_marked:  # The pool may belong to another lane.
+            found = router.find(self.host, self.port, self.scheme or "http", mark)
+            route = found or router.route_to(self.host)
+        if mark is not None:
+            options["headers"] = urllib3.HTTPHeaderDict(
+                (text_of(name), text_of(value))
+                for name, value in with_baggage(headers.items(), mark.baggage)
+            )
+        new_call = partial(_PoolCall, self, route, method, url, timeout, options)
+        with mark or nullcontext():
+            response = run_with_retry(new_call, retries, method, url, options.get("body"))
+        if self.scheme == "https" and (location := response.get_redirect_location()):
+            response.headers["location"] = with_scheme(location, self.host, "https")
+        return response
+
+
+class _PoolCall(Urllib3Call[BaseHTTPResponse]):
+    status_field = "status"
+
+    def __init__(
+        self,
+        pool: NamedPool,
+        route: Route,
+        method: str,
+        url: str,
+        timeout: object,
+        options: dict[str, Any],
+    ) -> None:
+        self._pool, self._method, self._url = pool, method, url
+        self.needs_tls = pool.scheme == "https"
+        self._timeout, self._options = timeout, options
+        super().__init__(pool.router, route, method, url, options["headers"], options.get("body"))
+
+    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> BaseHTTPResponse:
+        named, service, options = self._pool, self.route.service, self._options
+        manager = named.instance_pools.of(service, endpoint, named.host, named.port, self.needs_tls)
+        to = manager.destination
+        pool: HTTPConnectionPool = manager.connection_from_host(
+            named.host, named.port, named.scheme
+        )
+        if manager.host_header and "host" not in map(str.lower, options["headers"]):
+            headers = urllib3.HTTPHeaderDict(options["headers"], Host=manager.host_header)
+            options = options.copy()
+            options["headers"] = headers
+        timeout = self.prepare(endpoint, self._timeout, limit_s)
+        response = pool.urlopen(
+            self._method, self._url, retries=_NO_RETRY, timeout=timeout, **options
+        )
+        if to.is_renamed and (location := response.headers.get("location")):
+            scheme = named.scheme or "http"
+            origin = f"{scheme}://{host_header(named.host, named.port, scheme)}"
+            response.headers["location"] = as_called(location, to, origin)
+        return response
+
+    def discard(self, response: BaseHTTPResponse) -> None:
+        response.close()
+        response.release_conn()
+
+    def no_instance(self, why: str) -> Exception:
+        return self.unreachable(why)
