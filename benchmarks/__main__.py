@@ -25,7 +25,7 @@ hostile   the longest event loop iteration that a hostile request causes
 blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
-overload  a simulation of retries and hedges when a service stalls or loses an instance
+overload  a simulation of retries when a service stalls or loses an instance
 calls     the cost of calls by name to a consumer, compared with a fixed address and with Envoy
           (has its own options; see ``python -m benchmarks calls --help``)
 traffic   the CPU time of traffic metrics, in a call by name and in a node with 1,000 consumers

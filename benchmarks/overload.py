@@ -1,9 +1,8 @@
-"""Simulates how retries and hedges affect a service that stalls, or that loses one instance.
+"""Simulates how retries affect a service that stalls, or that loses one instance.
 
-The consumers run the shipped code (``AsyncCall``, its throttle and the pool) on virtual time, and
-share their overdue attempts through the shipped code of three nodes. Only the network and the
-instances are models. An instance serves its queue in order, and does not notice that a client has
-left. Calls arrive at random, at the same total rate for any number of processes.
+The consumers run the shipped code (``AsyncCall``, its budget and the pool) on virtual time. Only
+the network and the instances are models. An instance serves its queue in order, and does not notice
+that a client has left. Calls arrive at random, at the same total rate for any number of processes.
 """
 
 import asyncio
@@ -15,19 +14,18 @@ from contextlib import ExitStack, contextmanager
 from math import inf, isfinite
 from random import Random
 from statistics import fmean
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 from unittest.mock import patch
 
 from waypost import Balancer
 from waypost._balance import DEFAULT_POLICY, Outcome, TrackedEndpoint
-from waypost._calls.async_call import AsyncCall
 from waypost._calls.balancer import CallRouter, router_of
+from waypost._calls.loops import AsyncCall
 from waypost._calls.route import Route
 from waypost._client.core import ClientCore
 from waypost._client.options import ConnectOptions
 from waypost._client.service import LiveService
 from waypost._client.thread import ClientLoop
-from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost.model import Instance, Query
 
 FAULT_S, STALL_S = 3.0, 6.0
@@ -35,9 +33,8 @@ FAULT_S, STALL_S = 3.0, 6.0
 NORMAL_BACKLOG_S = 0.5
 """The average queue below which a service has recovered. It is a quarter of the timeout."""
 NETWORK_S = 0.001
-NODES = 3
 SEEDS = range(20, 30)
-"""The constants of the throttle were tuned with other seeds."""
+"""The constants of the retry budget were tuned with other seeds."""
 PROCESSES = (1, 20, 200, 0)
 
 Fault = Literal["stall", "dead", "hung", "fails", "all reject"]
@@ -76,11 +73,11 @@ class Scenario(NamedTuple):
     """The number of consumer processes, or 0 for a new process for each call."""
     load: float
     """The calls as a share of the capacity of all instances."""
-    has_registry: bool = True
+    attempt_timeout_s: float | None = None
     instances: int = 3
     calls_per_s: float = 30
     timeout_s: float = 2
-    """The time limit of an attempt, like the read timeout of httpx."""
+    """The caller's own timeout."""
     max_attempts: int = 3
 
     @property
@@ -107,13 +104,13 @@ class Instances:
         self._scenario, self.began_s = scenario, now_s()
         self._work_s = scenario.instances * scenario.load / scenario.calls_per_s
         self._free_s = [0.0] * scenario.instances
-        self.attempts = 0
+        self.attempts, self.timeout_s = 0, scenario.timeout_s
 
     def backlog_s(self) -> float:
         """Return the average time that the instances need for their queues."""
         return fmean(max(free_s - (now_s() - self.began_s), 0) for free_s in self._free_s)
 
-    async def serve(self, index: int) -> Response:
+    async def serve(self, index: int, limit_s: float) -> Response:
         fault, at_s = self._scenario.fault, now_s() - self.began_s
         is_broken, wait_s = at_s >= FAULT_S and index == 0, NETWORK_S
         if is_broken and fault == "dead":
@@ -130,7 +127,7 @@ class Instances:
                 begins_s = FAULT_S + STALL_S
             self._free_s[index] = begins_s + self._work_s
             wait_s += self._free_s[index] - at_s
-        async with asyncio.timeout(self._scenario.timeout_s):
+        async with asyncio.timeout(min(limit_s, self.timeout_s)):
             await asyncio.sleep(wait_s)
         return Response(status)
 
@@ -141,11 +138,14 @@ class SimulatedCall(AsyncCall[Response]):
     status_field = "status"
 
     def __init__(self, router: CallRouter, route: Route, instances: Instances) -> None:
-        super().__init__(router, route, is_idempotent=True, is_read=True)
+        super().__init__(router, route, "GET", can_resend=True, timeout_s=instances.timeout_s)
         self._instances = instances
 
-    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Response:
-        return await self._instances.serve(int(endpoint.id))
+    async def send(self, endpoint: TrackedEndpoint) -> Response:
+        return await self._instances.serve(int(endpoint.id), self.limit_s)
+
+    def target(self) -> str:
+        return "/"
 
     def headers(self) -> list[tuple[str, str]]:
         return []
@@ -160,34 +160,8 @@ class SimulatedCall(AsyncCall[Response]):
         return ConnectionError(why)
 
 
-class Node:
-    """A node's counts of overdue attempts, and its links to the other nodes."""
-
-    def __init__(self, cluster: list["Node"]) -> None:
-        self._cluster = cluster
-        links: Any = self
-        self.overdue = OverdueInstances(now_ns, links)
-
-    def channel(self, method: str, on_message: Any) -> "Node":
-        self.receive = on_message
-        return self
-
-    def broadcast(self, body: bytes) -> None:
-        for node in self._cluster:
-            if node is not self:
-                asyncio.ensure_future(node.receive(body))  # noqa: RUF006
-
-
 class SimulatedRoute(Route):
-    """A process's route, which reports to a simulated node."""
-
-    node: Node | None = None
-
-    def send_report(self, instance_id: str, on_response: Callable[[Any], None]) -> bool:
-        if self.node is not None:
-            counts = dict(self.node.overdue.report("", "orders", instance_id))
-            asyncio.get_running_loop().call_later(NETWORK_S, on_response, counts)
-        return self.node is not None
+    """A process's route, which has no registry to wait for."""
 
     async def catch_up(self, time_left_s: float = 0.0) -> None:
         return
@@ -211,9 +185,10 @@ async def _simulate(scenario: Scenario, seed: int) -> Result:
     client = ClientCore(ConnectOptions(addresses=(), static=tuple(static), reports_traffic=False))
     view = client.views.follow("orders")
     await view.ready(1)
-    router = router_of(Balancer(max_attempts=scenario.max_attempts))
-    arrivals, picks, nodes = Random(seed), Random(-seed - 1), list[Node]()
-    nodes.extend(Node(nodes) for _ in range(NODES))
+    router = router_of(
+        Balancer(max_attempts=scenario.max_attempts, attempt_timeout=scenario.attempt_timeout_s)
+    )
+    arrivals, picks = Random(seed), Random(-seed - 1)
 
     def start_process() -> Route:
         service = LiveService(
@@ -226,9 +201,7 @@ async def _simulate(scenario: Scenario, seed: int) -> Result:
             timeout_s=1,
             pauses=client.pauses,
         )
-        route = SimulatedRoute(service)
-        route.node = picks.choice(nodes) if scenario.has_registry else None
-        return route
+        return SimulatedRoute(service)
 
     async def call(route: Route) -> bool:
         try:
@@ -247,8 +220,6 @@ async def _simulate(scenario: Scenario, seed: int) -> Result:
         index = int(arrivals.random() * scenario.processes)
         calls.append(asyncio.create_task(call(routes[index] if routes else start_process())))
         await asyncio.sleep(arrivals.expovariate(scenario.calls_per_s))
-        for node in nodes:
-            node.overdue.tick()
     failed = (await asyncio.gather(*calls)).count(False)
     await client.close()
     return Result(recovery_s or inf, failed, instances.attempts / len(calls))
@@ -291,7 +262,7 @@ def main() -> None:
         "65%, timeout of 10 s": stall._replace(timeout_s=10),
         "65%, 10 instances, 100 calls/s": stall._replace(instances=10, calls_per_s=100),
         "60%, 2 instances, 3 calls/s": stall._replace(load=0.6, instances=2, calls_per_s=3),
-        "65%, registry down": stall._replace(has_registry=False),
+        "65%, attempt timeout of 2 s in 4 s": stall._replace(attempt_timeout_s=2, timeout_s=4),
     }
     _print_table(stalls, _recovery)
     print("\nFailed calls (attempts per call)")
@@ -299,9 +270,7 @@ def main() -> None:
         "One is dead, 50%": Scenario("dead", 1, 0.5),
         "One returns 500, 50%": Scenario("fails", 1, 0.5),
         "One hangs, 50%": Scenario("hung", 1, 0.5),
-        "One hangs, 50%, registry down": Scenario("hung", 1, 0.5, has_registry=False),
-        "One hangs, 60%": Scenario("hung", 1, 0.6),
-        "One hangs, 60%, registry down": Scenario("hung", 1, 0.6, has_registry=False),
+        "One hangs, 50%, attempt timeout of 1 s": Scenario("hung", 1, 0.5, attempt_timeout_s=1),
         "All return 503": Scenario("all reject", 1, 0.5),
     }
     _print_table(faults, _failures)

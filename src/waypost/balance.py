@@ -17,6 +17,7 @@ from waypost._balance import (
     outcome_of_status,
 )
 from waypost._balance.custom import Endpoint, PolicyFunction
+from waypost._balance.policy_names import validate_keyed
 from waypost.model import InstanceId, Record, ServiceName
 
 __all__ = [
@@ -93,7 +94,10 @@ class Pool:
             NoInstance: No instance is available. The message explains why.
             Invalid: A key was passed, but the policy is not "affinity".
         """
-        return self._pool.pick_now() if key is None else self._pool.pick(key)
+        if key is None:
+            return self._pool.pick_now()
+        validate_keyed(self._pool.policy)
+        return self._pool.pick(key)
 
     def pick_except(
         self, tried: Collection[InstanceId], key: AffinityKey | None = None
@@ -111,6 +115,8 @@ class Pool:
             NoInstance: No untried instance is available.
             Invalid: A key was passed, but the policy is not "affinity".
         """
+        if key is not None:
+            validate_keyed(self._pool.policy)
         return self._pool.pick_except(tried, key)
 
     def start(self, endpoint: Endpoint) -> None:

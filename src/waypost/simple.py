@@ -16,7 +16,6 @@ states, draining, watches and asyncio support.
 """
 
 import atexit
-import math
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -26,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpac
 from urllib.parse import urlsplit
 
 from waypost._balance import (
-    DEFAULT_POLICY,
     AffinityKey,
     Outcome,
     PolicyFunction,
@@ -34,14 +32,17 @@ from waypost._balance import (
     TrackedEndpoint,
 )
 from waypost._balance.policy_names import validate_policy
+from waypost._balance.retries import NO_OTHER_INSTANCE
 from waypost._calls.balancer import (
     Balancer,
     CallRouter,
     router_of,
     shared_route,
 )
+from waypost._calls.call import timeout_of_call
+from waypost._calls.failover import Step
+from waypost._calls.loops import SyncCall
 from waypost._calls.request import HeaderItems, baggage_in, with_baggage
-from waypost._calls.sync_call import SyncCall
 from waypost._client.application import SafeLogger
 from waypost._client.blocking import (
     BlockingRegistration,
@@ -61,12 +62,11 @@ from waypost._protocol.call_target import TARGET_HEADER, target_of
 from waypost._protocol.concealed import conceal
 from waypost._protocol.destinations import full_host_of
 from waypost._protocol.host_port import url_host
-from waypost._protocol.http_methods import SAFE_METHODS
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations.httpx._deferred_context import DeferredContext
-from waypost.integrations.httpx._transports import classify_httpx_error
+from waypost.integrations.httpx._transports import classify_httpx_error, timeouts_of_attempt
 from waypost.model import Instance, split_lane, validate_host, validate_service
 
 if TYPE_CHECKING:
@@ -180,7 +180,7 @@ class ServiceRegistry:
             if self._embedded is not None:
                 self._embedded.stop()
             raise
-        self._views: dict[tuple[str, PolicyName | PolicyFunction], BlockingService] = {}
+        self._views: dict[tuple[str, PolicyName | PolicyFunction | None], BlockingService] = {}
         self._registered: dict[tuple[str, str], BlockingRegistration] = {}
         self._lock = threading.Lock()
         if embedded:
@@ -283,7 +283,7 @@ class ServiceRegistry:
     def get_service(
         self,
         name: str,
-        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction | None = None,
         *,
         key: AffinityKey | None = None,
     ) -> str | None:
@@ -291,8 +291,9 @@ class ServiceRegistry:
 
         Args:
             name: The service name.
-            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
+            policy: The load-balancing policy: "least_response_time", "affinity", "random",
+                "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``. Defaults to the
+                service's setting, or else to "least_response_time".
             key: The key for the "affinity" policy. Equal keys get the same provider.
 
         Returns:
@@ -325,7 +326,7 @@ class ServiceRegistry:
         return list(dict.fromkeys(map(url_of, self._view(name).instances)))
 
     def _view(
-        self, name: str, policy: PolicyName | PolicyFunction = DEFAULT_POLICY
+        self, name: str, policy: PolicyName | PolicyFunction | None = None
     ) -> BlockingService:
         """Return the live view of a service, creating it on first use."""
         with self._lock:
@@ -483,6 +484,11 @@ class _Http:
         clients = self._made()
         return clients.keep_alive if keep_alive else clients.no_keep_alive
 
+    def timeouts_of(self, options: RequestOptions) -> dict[str, float | None]:
+        """Return the timeout of each phase of a request."""
+        default = self._made().keep_alive.timeout
+        return type(default)(options.get("timeout", default)).as_dict()
+
     def client_for_other_hosts(self) -> "httpx2.Client":
         """Return a thread-safe client that uses the proxy settings of the environment."""
         return self._made().other_hosts
@@ -543,7 +549,6 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
 
     _has_sent = False
     """Whether the current attempt has begun to send its request."""
-    _rejection: Exception | None = None
     status_field = "status_code"
 
     def __init__(
@@ -558,7 +563,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         import httpx2
 
         self._library, self._http = httpx2, http
-        self._method, self._url, self._options, self.key = method, url, options, choice.key
+        self._url, self._options, self.key = url, options, choice.key
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
         self.needs_tls, self._tls_name = url.startswith("https:"), choice.tls_name
@@ -578,21 +583,25 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
             self._chosen = None
         elif service is not choice.picked_from:
             self._chosen = service.pool.find(choice.endpoint.id) or choice.endpoint
-        is_idempotent = _is_replayable(options) and router.may_repeat(method, "", headers)
-        super().__init__(router, shared_route(service), is_idempotent, method in SAFE_METHODS)
+        self._timeouts = timeouts = http.timeouts_of(options)
+        timeout_s = timeout_of_call(timeouts["connect"], timeouts["read"])
+        super().__init__(router, shared_route(service), method, _is_replayable(options), timeout_s)
+
+    def target(self) -> str:
+        return self._library.URL(self._url).raw_path.decode()
 
     def headers(self) -> HeaderItems:
         return self._headers.raw
 
-    def first(self) -> TrackedEndpoint:
-        if endpoint := self._chosen or self._replacement(super().first()):
-            return endpoint
+    def first(self) -> Step:
+        if step := self._chosen or self._if_allowed(super().first()):
+            return step
         raise NoInstance(
             f"The call must reach {self.route.service.name}, but {self._url} belongs to another "
             "lane and cannot be replaced safely. Get the URL in the same lane as the call."
         )
 
-    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> "httpx2.Response":  # noqa: ARG002
+    def send(self, endpoint: TrackedEndpoint) -> "httpx2.Response":
         url = self._url
         if endpoint is not self._chosen:
             base = url_of(endpoint.instance)
@@ -603,20 +612,27 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         options, instance = self._options.copy(), endpoint.instance
         options["headers"] = headers = self._library.Headers(self._headers)
         headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
+        if server_name := self.settings.server_name:
+            headers.setdefault("host", server_name)
+        options["timeout"] = self._library.Timeout(**timeouts_of_attempt(self._timeouts, self))
         extensions: Mapping[str, Any] = options.get("extensions") or {}
         trace = partial(self._trace, extensions.get("trace"))
-        options["extensions"] = {"sni_hostname": self._tls_name, **extensions, "trace": trace}
+        options["extensions"] = {
+            "sni_hostname": server_name or self._tls_name,
+            **extensions,
+            "trace": trace,
+        }
         options["extensions"][_PROVIDER] = _origin(str(self._library.URL(url)))
-        return client.request(self._method, url, **options)
+        return client.request(self.method, url, **options)
 
-    def _trace(self, callers_trace: Any, event: str, details: object) -> None:
+    def _trace(self, callers_trace: Any, event: str, details: Any) -> None:
+        if event.endswith("receive_response_body.started"):
+            details["request"].extensions["timeout"]["read"] = self._timeouts["read"]
         self._has_sent |= event.endswith("send_request_headers.started")
         if callers_trace is not None:
             callers_trace(event, details)
 
     def classify(self, error: Exception) -> Outcome:
-        if error is self._rejection:
-            return "failed_before_sending"
         outcome = classify_httpx_error(self._library, error)
         # The connection error may belong to a redirect, or to a call that the request body made.
         is_later = outcome == "failed_before_sending" and self._has_sent
@@ -628,23 +644,19 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, self._library.TimeoutException)
 
-    def can_resend(self) -> bool:
-        return _is_replayable(self._options)
-
     def no_instance(self, why: str) -> Exception:
-        if not self.tried:
-            return NoInstance(why)
-        self._rejection = rejection = self._library.ConnectError(why)
-        return rejection
+        return self._library.ConnectError(why) if self.tried else NoInstance(why)
 
-    def _untried(self) -> TrackedEndpoint | None:
-        return self._replacement(super()._untried())
+    def next_step(self) -> Step:
+        return self._if_allowed(super().next_step()) or NO_OTHER_INSTANCE
 
-    def _replacement(self, endpoint: TrackedEndpoint | None) -> TrackedEndpoint | None:
-        """Return the endpoint if it may receive the request instead of the chosen provider."""
+    def _if_allowed(self, step: Step) -> Step | None:
+        """Return the step, unless it is a provider that must not replace the chosen one."""
+        if step is self._chosen or not isinstance(step, TrackedEndpoint):
+            return step
         # A provider's own URL decides the scheme, so failing over could downgrade the request.
-        is_downgrade = self.needs_tls and endpoint and not declares_tls(endpoint.instance)
-        return endpoint if self._may_fail_over and not is_downgrade else None
+        is_downgrade = self.needs_tls and not declares_tls(step.instance)
+        return step if self._may_fail_over and not is_downgrade else None
 
 
 def _is_replayable(options: RequestOptions) -> bool:
@@ -669,7 +681,7 @@ class ServiceConsumer:
         name: "str | ServiceRegistry | None" = None,
         registry: ServiceRegistry | None = None,
         *,
-        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction | None = None,
     ) -> None:
         """Create a consumer.
 
@@ -679,8 +691,9 @@ class ServiceConsumer:
                 ``registry``.
             registry: The registry to use. Defaults to a new ``ServiceRegistry()``, which ``close``
                 closes.
-            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
+            policy: The load-balancing policy: "least_response_time", "affinity", "random",
+                "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``. Defaults to the
+                service's setting, or else to "least_response_time".
 
         Raises:
             Invalid: The service name or the policy is invalid.
@@ -689,14 +702,16 @@ class ServiceConsumer:
             name, registry = None, name
         if name is not None:
             validate_service(name)
-        validate_policy(policy)
+        if policy is not None:
+            validate_policy(policy)
         self.name = name
         self._given = registry
         self._registry = registry or ServiceRegistry()
-        self._policy: PolicyName | PolicyFunction = policy
+        self._policy: PolicyName | PolicyFunction | None = policy
         self._chosen: dict[str, _Choice] = {}
-        # Disable hedging, because these clients cannot interrupt an attempt that has lost.
-        self._router = router_of(Balancer(hedge=math.inf))
+        # This class gets its keys as arguments, and not from the requests.
+        own = Balancer(key=lambda _: None) if policy == "affinity" else Balancer(policy=policy)
+        self._router = router_of(own)
         self._http = _Http()
         self._lock = threading.Lock()
 
@@ -789,8 +804,9 @@ class ServiceConsumer:
         """Send an HTTP request to a provider, and record the result for load balancing.
 
         If the provider is unreachable, the request goes to another provider of the service. An
-        idempotent request is also retried after a broken connection, a timeout, or a status of 429
-        or 5xx. With ``follow_redirects``, only idempotent requests are retried.
+        idempotent request is also retried after a broken connection, or a status of 429 or 5xx.
+        With ``follow_redirects``, only idempotent requests are retried. The service's call settings
+        apply, except for a key in a header or a cookie, because the URL has chosen the provider.
 
         A provider with TLS needs a certificate for ``NAME.waypost``, where NAME is the service for
         which this consumer last returned the provider's address. To verify another name, pass

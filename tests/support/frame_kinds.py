@@ -11,7 +11,6 @@ FRAME_KINDS: dict[str, int] = {
 }
 """The number of each kind. ``wire`` defines them in one block, which the limits follow."""
 _LATER_REQUESTS = (
-    wire.OVERDUE,
     wire.ATTEMPTS,
     wire.CONFIGURE,
     wire.READY,

@@ -16,7 +16,6 @@ RESPONSES = {
     wire.LOAD: {wire.PACE},
     wire.TRAFFIC: {wire.PACE},
     wire.ATTEMPTS: {wire.PIECE},
-    wire.OVERDUE: {wire.PIECE},
     wire.INSPECT: {wire.PIECE},
     wire.READY: {wire.PIECE},
     wire.ROLLOUT: {wire.PIECE},

@@ -17,7 +17,7 @@ from tests.support.waiting import wait_until
 from waypost._protocol import certificates
 
 SLOW_S = 0.4
-"""The duration of a "slow" response, which exceeds the hedge delays of the tests."""
+"""The duration of a "slow" response."""
 CLOSE_DELAY_S = 0.02
 """The delay before a fault closes the connection, so that the client first reads the headers."""
 

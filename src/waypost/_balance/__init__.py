@@ -3,8 +3,9 @@
 ``ServicePool`` is the entry point. It tracks each instance as a ``TrackedEndpoint``, and combines a
 policy with latency estimates (``latency``), outlier ejection (``outliers``), rejection rates
 (``overload``) and traffic shares (``shares``). A routing rule divides the instances by version
-(``routing``). The default policy calls only a ``working_set``. ``throttle`` limits retries, and
-``load_weights`` runs in the registry. ``waypost.balance`` is the public part.
+(``routing``). The default policy calls only a ``working_set``. ``retries`` decides how a call
+continues after a failure, within the ``budget``. ``load_weights`` runs in the registry.
+``waypost.balance`` is the public part.
 
 The package performs no I/O. Its clock and random numbers are injected, so simulations run the same
 code.

@@ -7,7 +7,7 @@ panic threshold, overload, slow start and zones never move calls from one versio
 from collections.abc import Container, Sequence
 from typing import Final
 
-from waypost._balance.affinity import Affinity
+from waypost._balance.affinity import Ranking
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.least_response_time import LeastResponseTime
 from waypost._balance.policy import Policy, Rng
@@ -31,8 +31,12 @@ Sampling keeps the cost of these operations independent of the pool size.
 class Group:
     """Some instances of a service, and the state of the policy that picks among them."""
 
-    def __init__(self, policy: Policy, affinity: Affinity | None, random: Rng) -> None:
-        self.policy, self.affinity, self._random = policy, affinity, random
+    def __init__(self, policy: Policy, random: Rng) -> None:
+        self.policy, self._random = policy, random
+        self.next_policy = policy
+        """The policy that the next ``share_out`` publishes."""
+        self._ranked: tuple[object, Ranking] = (), Ranking(())
+        """The latest ranking, and the value of ``endpoints`` for which it is valid."""
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         """The healthy instances, or the suspect ones if none is healthy."""
         self.reserves: tuple[TrackedEndpoint, ...] = ()
@@ -45,49 +49,63 @@ class Group:
     def share_out(self, zone: str, now_ns: int) -> int:
         """Update the instances' shares and the policy, and return the time of the next update."""
         self.endpoints = tuple([each for each in self.endpoints if not each.is_withdrawn])
-        uses_weights = not isinstance(self.policy, Random | RoundRobin)
+        uses_weights = not isinstance(self.next_policy, Random | RoundRobin)
         due_ns = assign_shares(
             self.endpoints, self.expected, zone, now_ns, uses_weights=uses_weights
         )
         preferred = tuple(endpoint for endpoint in self.endpoints if endpoint.share)
         if preferred:
-            self.policy.replace(preferred)
-        if self.affinity is not None:
-            self.affinity.replace(self.endpoints)
+            self.next_policy.replace(preferred)
+            self.policy = self.next_policy
         self.preferred = preferred
         return due_ns
 
     def is_ejected(self, now_ns: int) -> bool:
         """Return True if every instance has qualified for an ejection."""
-        return all(each.returns_ns > now_ns for each in self.endpoints)
+        return all(each.ejection.returns_ns > now_ns for each in self.endpoints)
 
-    def pick(self, digest: bytes | None, usual_ns: float) -> TrackedEndpoint:
-        """Pick the instance for a first attempt."""
-        if digest is None or self.affinity is None:
-            return self.policy.pick()
+    def ranking(self) -> Ranking:
+        """Return the ranking for keys. It is built on demand, because most services have none."""
+        endpoints, (ranked, ranking) = self.endpoints, self._ranked
+        if ranked is not endpoints:
+            ranking = ranking if ranking.is_current(endpoints) else Ranking(endpoints)
+            self._ranked = endpoints, ranking
+        return ranking
+
+    def pick(self, digest: bytes) -> TrackedEndpoint:
+        """Pick the instance for the first attempt of a call with a key."""
         if isinstance(self.policy, LeastResponseTime):
             self.policy.compared = ()  # An earlier comparison must not explain this pick.
-        return self.affinity.pick(digest, usual_ns) or self.policy.pick()
+        usable = (e for e in self.ranking().of(digest) if not (e.is_ejected or e.is_withdrawn))
+        return next(usable, None) or self.policy.pick()
+
+    def pick_working(self) -> TrackedEndpoint | None:
+        """Pick an instance whose latest attempt has not failed, if there is one."""
+        working = [
+            each
+            for each in self._some()
+            if not (each.ejection.strikes or each.overload.rejections or each.is_withdrawn)
+        ]
+        return self.policy.choose(working) if working else None
 
     def pick_except(
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
     ) -> TrackedEndpoint | None:
         """Pick an instance that is neither skipped nor ejected at ``now_ns``, if there is one."""
-        reserves = (e for e in self.reserves if e.id not in skipped and e.returns_ns <= now_ns)
+        reserves = (
+            e for e in self.reserves if e.id not in skipped and e.ejection.returns_ns <= now_ns
+        )
         return self._untried(skipped, digest, now_ns) or next(reserves, None)
 
     def _untried(
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
     ) -> TrackedEndpoint | None:
-        if digest is not None and self.affinity is not None:
-            ranked = self.affinity.ranking.of(digest)
-            usable = (
-                each for each in ranked if each.id not in skipped and each.returns_ns <= now_ns
-            )
-            return next(usable, None)
+        if digest is not None:
+            ranked = (e for e in self.ranking().of(digest) if e.ejection.returns_ns <= now_ns)
+            return next((e for e in ranked if e.id not in skipped and not e.is_withdrawn), None)
         if self.is_ejected(now_ns):
             return None
-        not_ejected = (each for each in self.endpoints if each.returns_ns <= now_ns)
+        not_ejected = (each for each in self.endpoints if each.ejection.returns_ns <= now_ns)
         for some in (self._some(), self.preferred, not_ejected):
             if untried := [e for e in some if e.id not in skipped and not e.is_withdrawn]:
                 return self.policy.choose(untried)

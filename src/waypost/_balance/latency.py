@@ -153,14 +153,16 @@ class Latency:
 
     def penalize(self, endpoint: TrackedEndpoint) -> None:
         """Give a broken instance a high estimate, which its next response resets."""
-        endpoint.cost, endpoint.is_out = PENALTY * self.unit(), True
+        endpoint.cost_unit = unit = self.unit()
+        endpoint.cost, endpoint.is_out = PENALTY * unit, True
 
     def _blend(self, endpoint: TrackedEndpoint, ratio: float) -> None:
+        endpoint.cost_unit = unit = self.unit()
         if endpoint.sampled_at_ns is None:
-            endpoint.cost = self.unit()
+            endpoint.cost = unit
         else:
             weight = 1 - exp((endpoint.sampled_at_ns - self._now_ns) / TAU_NS)
-            endpoint.cost += ratio * weight * self.unit()
+            endpoint.cost += ratio * weight * unit
         endpoint.sampled_at_ns = self._now_ns
 
     def _trust(self, endpoint: TrackedEndpoint) -> None:
@@ -180,7 +182,7 @@ class Latency:
 
     def _forget(self, endpoint: TrackedEndpoint) -> None:
         """Reset an endpoint's estimate to the pool's average."""
-        endpoint.cost = self.unit()
+        endpoint.cost = endpoint.cost_unit = self.unit()
         endpoint.sampled_at_ns = None
         endpoint.is_out = False
 
@@ -211,4 +213,5 @@ class Latency:
         shrink = exp((self._origin_ns - self._now_ns) / TAU_NS)
         for endpoint in self._endpoints:
             endpoint.cost = max(endpoint.cost * shrink, COST_MIN)
+            endpoint.cost_unit = max(endpoint.cost_unit * shrink, COST_MIN)
         self._origin_ns = self._now_ns

@@ -128,4 +128,9 @@ class LeastResponseTime:
             # Count the new call for b, or else a light instance would win whenever it is idle.
             is_busier = a.in_flight and a.in_flight * b.weight >= (b_in_flight + 1) * a.weight
             return b if is_busier else a
-        return a if a.cost * (a.in_flight + 1) <= b.cost * (b_in_flight + 1) else b
+        # An estimate decays so that an idle instance is tried again. Undo the decay for an instance
+        # that has a call already, or one that hangs would soon appear to be the fastest.
+        unit = max(a.cost_unit, b.cost_unit)
+        a_cost = a.cost / a.cost_unit * unit if a.in_flight else a.cost
+        b_cost = b.cost / b.cost_unit * unit if b.in_flight else b.cost
+        return a if a_cost * (a.in_flight + 1) <= b_cost * (b_in_flight + 1) else b

@@ -13,10 +13,11 @@ Sources: Envoy's outlier detection, and gRFC A50.
 
 from collections.abc import Sequence
 from math import exp, log, sqrt
-from typing import Final, Literal
+from typing import Final, Literal, Self
+
+import msgspec
 
 from waypost._balance._averages import fmean, median, median_low
-from waypost._balance.endpoint import TrackedEndpoint
 
 Failure = Literal["unsent", "timeout", "error"]
 """The kinds of failure, from the strongest evidence against an instance to the weakest."""
@@ -53,14 +54,14 @@ _STRIKE_UNSENT: Final = 1.5
 """The strikes for a failure before sending. The request cannot be at fault, so two are enough."""
 _STRIKE_OVERLAPPING: Final = 0.5
 """The strikes for a call that overlaps the previous failure, as one glitch may have caused both."""
-_UNLIKELY: Final = 1e-6
+UNLIKELY: Final = 1e-6
 """The significance level for ejecting an instance after consecutive failures.
 
 The pool computes the probability of the failure streak from the failure rate of the other
 instances. If the probability is below this value, the instance is ejected. The test runs after
 every failure, so the value must be small to avoid false positives.
 """
-_FAILING: Final = 0.2
+FAILING: Final = 0.2
 """The minimum failure rate at which an instance can be ejected for failing too often.
 
 The threshold prevents occasional errors from causing an ejection.
@@ -90,130 +91,147 @@ Averaging keeps a single slow response from making the instance appear slow.
 """
 
 
-def note_latency(endpoint: TrackedEndpoint, elapsed_ns: int) -> bool:
-    """Record the duration of a successful call. Return True if it completes a latency sample."""
-    logarithm = log(elapsed_ns + 1)  # The geometric mean reduces the effect of spikes.
-    endpoint.last_ns = elapsed_ns
-    endpoint.responses += 1
-    endpoint.log_sum += logarithm
-    endpoint.log_squares += logarithm * logarithm
-    if endpoint.responses < RESPONSES_JUDGED:
-        return False
-    mean = endpoint.log_sum / RESPONSES_JUDGED
-    endpoint.typical_ns = exp(mean)
-    endpoint.spread = sqrt(max(endpoint.log_squares / RESPONSES_JUDGED - mean * mean, 0))
-    endpoint.responses, endpoint.log_sum, endpoint.log_squares = 0, 0.0, 0.0
-    return True
-
-
-def note_served(endpoint: TrackedEndpoint) -> None:
-    """Record a success or a client error."""
-    endpoint.strikes = 0.0
-    _update_rates(endpoint, 0)
-
-
 def kind_of_sent_failure(elapsed_ns: int, timeout_ns: float) -> Failure:
     """Classify a failure as a timeout if it took much longer than a normal call."""
     return "timeout" if elapsed_ns >= max(timeout_ns, _SLOWER_NS) else "error"
 
 
-def note_failure(
-    endpoint: TrackedEndpoint, failure: Failure, began_ns: int, now_ns: int, served_ns: int
-) -> None:
-    """Record a failure. ``served_ns`` is the last time at which any instance served a call."""
-    others_work = served_ns >= min(endpoint.last_failure_ns, began_ns)
-    if endpoint.strikes and began_ns < endpoint.last_failure_ns:
-        endpoint.strikes += _STRIKE_OVERLAPPING if others_work else 0
-    elif failure == "unsent":
-        endpoint.strikes += _STRIKE_UNSENT
-    elif failure == "timeout" or others_work or not endpoint.strikes:
-        endpoint.strikes += 1
-    endpoint.last_failure_ns = now_ns
-    _update_rates(endpoint, 1)
+class Ejection(msgspec.Struct, gc=False, eq=False):
+    """The evidence against one instance, and its latest ejection. Times are on the pool's clock.
 
-
-def _update_rates(endpoint: TrackedEndpoint, failed: int) -> None:
-    endpoint.calls += 1
-    endpoint.failure_rate += (failed - endpoint.failure_rate) * _STEP
-    step = max(1 / endpoint.calls, _LASTING_STEP)
-    endpoint.lasting_failure_rate += (failed - endpoint.lasting_failure_rate) * step
-
-
-def fails_often(endpoint: TrackedEndpoint) -> bool:
-    """Return True if an instance fails or rejects too many calls to be normal for any service."""
-    return endpoint.failure_rate + endpoint.rejection_rate > _FAILING
-
-
-def why_failing(
-    endpoint: TrackedEndpoint, failure: Failure, peers: Sequence[TrackedEndpoint]
-) -> str:
-    """Return the reason to eject an instance that has just failed, or "" if there is none."""
-    others = [each for each in peers if each is not endpoint]
-    working = [each for each in others if each.strikes < _STRIKES]
-    if not working:
-        return ""
-    are_others_failing = median_low(each.strikes for each in others) > 0
-    rates = [max(each.failure_rate, each.lasting_failure_rate) for each in working]
-    chance = fmean(rates)
-    if failure == "error":  # A few calls without an error do not show that errors are rare.
-        chance = max(chance, _FAILING / (1 + sum(each.calls for each in working)))
-    elif failure == "unsent" and not are_others_failing:  # No request explains this failure.
-        chance = 0.0
-    if endpoint.strikes >= _STRIKES and chance**endpoint.strikes < _UNLIKELY:
-        return "it failed several calls in a row"
-    usual = median(rates)
-    if not are_others_failing and endpoint.failure_rate > max(_FAILING, _TIMES_WORSE * usual):
-        return (
-            f"it fails {endpoint.failure_rate:.0%} of its calls, compared with {usual:.0%} "
-            "for other instances"
-        )
-    return ""
-
-
-def why_slow(endpoint: TrackedEndpoint, peers: Sequence[TrackedEndpoint]) -> str:
-    """Return the reason to eject an instance for slowness, or "" if it should not be ejected.
-
-    The instance must be slow in two consecutive samples. If the whole service has slowed down, the
-    other instances will also have recorded slow responses by the second sample, so no instance is
-    ejected.
+    Attributes:
+        strikes: The evidence from consecutive failures that the instance is broken.
+        last_failure_ns: The time of the latest failure.
+        failure_rate: The moving average of the fraction of calls that fail.
+        lasting_failure_rate: The same average over a longer period.
+        calls: The number of calls that the failure rates are based on.
+        responses: The number of responses in the current latency sample.
+        log_sum: The sum of the logarithms of the response times in the current sample.
+        log_squares: The sum of the squares of those logarithms.
+        last_ns: The latest response time.
+        typical_ns: The geometric mean response time of the last complete sample.
+        spread: The standard deviation of the logarithms in the last complete sample.
+        is_slow: Whether the last complete sample was much slower than those of other instances.
+        ejected_ns: The duration of the latest ejection, or 0.
+        returns_ns: The time at which the latest ejection ends.
+        why: The reason for the latest ejection.
     """
-    own_ns, was_slow = endpoint.typical_ns, endpoint.is_slow
-    endpoint.is_slow = False
-    if own_ns < _SLOWER_NS:
+
+    strikes: float = 0.0
+    last_failure_ns: int = 0
+    failure_rate: float = 0.0
+    lasting_failure_rate: float = 0.0
+    calls: int = 0
+    responses: int = 0
+    log_sum: float = 0.0
+    log_squares: float = 0.0
+    last_ns: int = 0
+    typical_ns: float = 0.0
+    spread: float = 0.0
+    is_slow: bool = False
+    ejected_ns: int = 0
+    returns_ns: int = 0
+    why: str = ""
+
+    def note_latency(self, elapsed_ns: int) -> bool:
+        """Record the duration of a successful call. Return True if it completes a sample."""
+        logarithm = log(elapsed_ns + 1)  # The geometric mean reduces the effect of spikes.
+        self.last_ns = elapsed_ns
+        self.responses += 1
+        self.log_sum += logarithm
+        self.log_squares += logarithm * logarithm
+        if self.responses < RESPONSES_JUDGED:
+            return False
+        mean = self.log_sum / RESPONSES_JUDGED
+        self.typical_ns = exp(mean)
+        self.spread = sqrt(max(self.log_squares / RESPONSES_JUDGED - mean * mean, 0))
+        self.responses, self.log_sum, self.log_squares = 0, 0.0, 0.0
+        return True
+
+    def note_served(self) -> None:
+        """Record a success or a client error."""
+        self.strikes = 0.0
+        self._update_rates(0)
+
+    def note_failure(self, failure: Failure, began_ns: int, now_ns: int, served_ns: int) -> None:
+        """Record a failure. ``served_ns`` is the last time at which any instance served a call."""
+        others_work = served_ns >= min(self.last_failure_ns, began_ns)
+        if self.strikes and began_ns < self.last_failure_ns:
+            self.strikes += _STRIKE_OVERLAPPING if others_work else 0
+        elif failure == "unsent":
+            self.strikes += _STRIKE_UNSENT
+        elif failure == "timeout" or others_work or not self.strikes:
+            self.strikes += 1
+        self.last_failure_ns = now_ns
+        self._update_rates(1)
+
+    def _update_rates(self, failed: int) -> None:
+        self.calls += 1
+        self.failure_rate += (failed - self.failure_rate) * _STEP
+        step = max(1 / self.calls, _LASTING_STEP)
+        self.lasting_failure_rate += (failed - self.lasting_failure_rate) * step
+
+    def why_failing(self, failure: Failure, peers: Sequence[Self]) -> str:
+        """Return the reason to eject an instance that has just failed, or "" if there is none."""
+        others = [each for each in peers if each is not self]
+        working = [each for each in others if each.strikes < _STRIKES]
+        if not working:
+            return ""
+        are_others_failing = median_low(each.strikes for each in others) > 0
+        rates = [max(each.failure_rate, each.lasting_failure_rate) for each in working]
+        chance = fmean(rates)
+        if failure == "error":  # A few calls without an error do not show that errors are rare.
+            chance = max(chance, FAILING / (1 + sum(each.calls for each in working)))
+        elif failure == "unsent" and not are_others_failing:  # No request explains this failure.
+            chance = 0.0
+        if self.strikes >= _STRIKES and chance**self.strikes < UNLIKELY:
+            return "it failed several calls in a row"
+        usual = median(rates)
+        if not are_others_failing and self.failure_rate > max(FAILING, _TIMES_WORSE * usual):
+            return (
+                f"it fails {self.failure_rate:.0%} of its calls, compared with {usual:.0%} "
+                "for other instances"
+            )
         return ""
-    # An instance whose calls time out still has the fast sample from before a stall. That sample
-    # would eject the first instance to recover.
-    measured = (each for each in peers if each.typical_ns and not each.strikes)
-    others = [each for each in measured if each is not endpoint] or [endpoint]
-    usual_ns = median_low(max(each.typical_ns, each.last_ns) for each in others)
-    usual_spread = median_low(each.spread for each in others)
-    noise = exp(max(_OWN_SPREADS * endpoint.spread, _USUAL_SPREADS * usual_spread))
-    endpoint.is_slow = own_ns > max(max(_TIMES_WORSE, noise) * usual_ns, usual_ns + _SLOWER_NS)
-    if was_slow and endpoint.is_slow:
-        return (
-            f"it responds in {own_ns / 1e6:.0f} ms, compared with {usual_ns / 1e6:.0f} ms for "
-            "other instances"
-        )
-    return ""
 
+    def why_slow(self, peers: Sequence[Self]) -> str:
+        """Return the reason to eject an instance for slowness, or "" if it should not be ejected.
 
-def eject(endpoint: TrackedEndpoint, why: str, now_ns: int, jitter: float) -> None:
-    """Eject an instance.
+        The instance must be slow in two consecutive samples. If the whole service has slowed down,
+        the other instances will also have recorded slow responses by the second sample.
+        """
+        own_ns, was_slow = self.typical_ns, self.is_slow
+        self.is_slow = False
+        if own_ns < _SLOWER_NS:
+            return ""
+        # An instance whose calls time out still has the fast sample from before a stall. That
+        # sample would eject the first instance to recover.
+        measured = (each for each in peers if each.typical_ns and not each.strikes)
+        others = [each for each in measured if each is not self] or [self]
+        usual_ns = median_low(max(each.typical_ns, each.last_ns) for each in others)
+        usual_spread = median_low(each.spread for each in others)
+        noise = exp(max(_OWN_SPREADS * self.spread, _USUAL_SPREADS * usual_spread))
+        self.is_slow = own_ns > max(max(_TIMES_WORSE, noise) * usual_ns, usual_ns + _SLOWER_NS)
+        if was_slow and self.is_slow:
+            return (
+                f"it responds in {own_ns / 1e6:.0f} ms, compared with {usual_ns / 1e6:.0f} ms for "
+                "other instances"
+            )
+        return ""
 
-    ``jitter`` is a random number from 0 to 1 that lengthens the ejection slightly, so that
-    consumers do not all resume calling the instance at the same time.
-    """
-    if now_ns - endpoint.returns_ns > _FORGIVEN_NS:
-        endpoint.ejected_ns = 0
-    endpoint.ejected_ns = min(2 * endpoint.ejected_ns or EJECTED_NS, EJECTED_NS_MAX)
-    endpoint.returns_ns = endpoint.joined_ns = now_ns + int(endpoint.ejected_ns * (1 + jitter / 4))
-    endpoint.why_ejected = why
-    # Reset the failure rate, or old failures would count against the instance when it returns.
-    endpoint.failure_rate = 0.0
+    def eject(self, why: str, now_ns: int, jitter: float) -> None:
+        """Eject an instance.
 
+        ``jitter`` is a random number from 0 to 1 that lengthens the ejection slightly, so that
+        consumers do not all resume calling the instance at the same time.
+        """
+        if now_ns - self.returns_ns > _FORGIVEN_NS:
+            self.ejected_ns = 0
+        self.ejected_ns = min(2 * self.ejected_ns or EJECTED_NS, EJECTED_NS_MAX)
+        self.returns_ns = now_ns + int(self.ejected_ns * (1 + jitter / 4))
+        self.why = why
+        # Reset the failure rate, or old failures would count when the instance returns.
+        self.failure_rate = 0.0
 
-def pardon(endpoints: Sequence[TrackedEndpoint], now_ns: int) -> None:
-    """Cancel all ejections. This is called when the non-ejected instances are failing too."""
-    for endpoint in endpoints:
-        if endpoint.returns_ns > now_ns:
-            endpoint.ejected_ns, endpoint.returns_ns, endpoint.joined_ns = 0, 0, None
+    def cancel(self) -> None:
+        self.ejected_ns = self.returns_ns = 0

@@ -1,17 +1,19 @@
 """Reduces the traffic share of instances that reject more calls than their peers.
 
-An overloaded instance is not broken, so it is not ejected. Its share is halved repeatedly as its
-rejection rate rises, until it receives about as many calls as it can serve. Rejections that all
-instances return, such as those of a per-user rate limit, reduce no share.
+The share of an overloaded instance is halved repeatedly as its rejection rate rises, until it
+receives about as many calls as it can serve. Rejections that all instances return, such as those of
+a per-user rate limit, reduce no share.
 
-Shares do not move calls between versions. A canary that rejects every call is therefore ejected if
-its rollout cannot stop it.
+An instance that accepts no call at all is broken, and is ejected while other instances succeed.
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, Self
 
-from waypost._balance.endpoint import TrackedEndpoint
+import msgspec
+
+from waypost._balance._averages import fmean
+from waypost._balance.outliers import UNLIKELY
 
 _STEP: Final = 1 / 8
 """The weight of each call in the moving average of the rejection rate.
@@ -37,39 +39,62 @@ The expiry lets a consumer that makes few calls notice a recovery.
 """
 _HOLD_NS_MAX: Final = 20_000_000_000
 """The longest time for which a share stays reduced, which equals the first ejection."""
-_BROKEN_AFTER: Final = 8
-"""The consecutive rejections from which a canary is broken. A merely busy one accepts some."""
+_BROKEN_REJECTIONS: Final = 3
+_BROKEN_NS: Final = 2_000_000_000
+"""The number of consecutive rejections from which an instance is broken, and their duration.
+
+The number is that of any other failure. A busy instance, or one with a rate limit per second,
+accepts some calls in this time.
+"""
 
 
-def note_rejection(endpoint: TrackedEndpoint, now_ns: int) -> None:
-    endpoint.rejections += 1
-    endpoint.rejection_rate += (1 - endpoint.rejection_rate) * _STEP
-    endpoint.overloaded_until_ns = now_ns + min((endpoint.rejections + 1) * _HOLD_NS, _HOLD_NS_MAX)
+class Overload(msgspec.Struct, gc=False, eq=False):
+    """The calls that one instance has rejected. Times are on the pool's clock.
+
+    Attributes:
+        rejections: The number of consecutive rejections.
+        began_ns: The time of the first of those rejections.
+        accepted_ns: The time of the latest call that was served.
+        rate: The moving average of the fraction of calls that are rejected.
+        until_ns: The time until which the rejections can reduce the share.
+    """
+
+    rejections: int = 0
+    began_ns: int = 0
+    accepted_ns: int = 0
+    rate: float = 0.0
+    until_ns: int = 0
+
+    def note_rejection(self, now_ns: int) -> None:
+        if not self.rejections:
+            self.began_ns = now_ns
+        self.rejections += 1
+        self.rate += (1 - self.rate) * _STEP
+        self.until_ns = now_ns + min((self.rejections + 1) * _HOLD_NS, _HOLD_NS_MAX)
+
+    def note_acceptance(self, now_ns: int) -> None:
+        self.rejections, self.accepted_ns = 0, now_ns
+        self.rate = min(self.rate, _RECOVERING_RATE) * (1 - _STEP)
+
+    def why_broken(self, peers: Sequence[Self], now_ns: int) -> str:
+        """Return the reason to eject an instance that has just rejected a call, or ""."""
+        if self.rejections < _BROKEN_REJECTIONS or now_ns - self.began_ns < _BROKEN_NS:
+            return ""
+        rates = [each.rate for each in peers if each.accepted_ns > self.began_ns]
+        if rates and fmean(rates) ** self.rejections < UNLIKELY:
+            return "it rejects every call, and other instances do not"
+        return ""
 
 
-def note_acceptance(endpoint: TrackedEndpoint) -> None:
-    endpoint.rejections = 0
-    endpoint.rejection_rate = min(endpoint.rejection_rate, _RECOVERING_RATE) * (1 - _STEP)
-
-
-def why_broken(endpoint: TrackedEndpoint, rivals: Sequence[TrackedEndpoint]) -> str:
-    """Return the reason to eject an instance that has just rejected a call, or ""."""
-    if endpoint.rejections >= _BROKEN_AFTER and any(
-        each.calls and not (each.rejections or each.strikes) for each in rivals
-    ):
-        return "it rejects every call, and another version does not"
-    return ""
-
-
-def reductions(endpoints: Sequence[TrackedEndpoint], now_ns: int) -> dict[TrackedEndpoint, float]:
+def reductions(instances: Sequence[Overload], now_ns: int) -> dict[Overload, float]:
     """Return the factor by which to multiply the share of each overloaded instance."""
-    factors: dict[TrackedEndpoint, float] = {}
-    if rejecting := [each for each in endpoints if each.overloaded_until_ns > now_ns]:
+    factors: dict[Overload, float] = {}
+    if rejecting := [each for each in instances if each.until_ns > now_ns]:
         # Compare with the lower quartile, so that calls find spare capacity even if most instances
         # are full. Up to twice that rate is noise.
-        normal = 2 * sorted(each.rejection_rate for each in endpoints)[(len(endpoints) - 1) // 4]
-        for endpoint in rejecting:
-            halvings = int((endpoint.rejection_rate - normal) / _HALVING_RATE)
+        normal = 2 * sorted(each.rate for each in instances)[(len(instances) - 1) // 4]
+        for each in rejecting:
+            halvings = int((each.rate - normal) / _HALVING_RATE)
             if halvings > 0:
-                factors[endpoint] = 0.5 ** min(halvings, _HALVINGS_MAX)
+                factors[each] = 0.5 ** min(halvings, _HALVINGS_MAX)
     return factors

@@ -43,9 +43,9 @@ def validate_policy(policy: object) -> None:
         )
 
 
-def validate_keyed(policy: PolicyName | PolicyFunction) -> None:
-    """Raise ``Invalid`` unless the policy uses keys."""
-    if policy != "affinity":
+def validate_keyed(policy: PolicyName | PolicyFunction | None) -> None:
+    """Raise ``Invalid`` if the application has chosen a policy that does not use keys."""
+    if policy is not None and policy != "affinity":
         raise Invalid(
             f"The {name_of(policy)} policy does not use a key. Pass policy='affinity', or omit the "
             "key.",

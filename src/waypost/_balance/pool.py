@@ -11,19 +11,20 @@ then chooses within that version's group of instances (``group``).
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import product
+from math import ceil
 from typing import NoReturn
 
-from waypost._balance import outliers, overload
-from waypost._balance.affinity import AffinityKey, digest_of
+from waypost._balance import outliers
+from waypost._balance.affinity import AffinityKey, CallerKey, digest_of
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.explanation import Candidate, Choice
 from waypost._balance.group import Group, sample_of
-from waypost._balance.latency import SLOW_FACTOR, Latency
+from waypost._balance.latency import SLOW_FACTOR, SLOWEST, Latency
 from waypost._balance.least_response_time import LeastResponseTime
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy import Rng
-from waypost._balance.policy_names import name_of, validate_keyed, validate_policy
+from waypost._balance.policy_names import name_of, validate_policy
 from waypost._balance.refusal import why_none, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import NEVER, SLOW_START_NS
@@ -66,6 +67,13 @@ _PEERS_PER_CHANGE = 8
 
 A zone that loses an eighth of its instances still keeps all of its calls.
 """
+_SKIPS_PER_FAILURE = 8
+_SKIPS_MAX = 32
+"""How often ``safer_than`` avoids an instance for each consecutive failure, and at most.
+
+An idempotent call almost always tests the instance before the count runs out. Unlike a period of
+time, a count protects a quiet consumer for long, and barely shifts the load of a busy one.
+"""
 
 
 class ServicePool:
@@ -78,6 +86,7 @@ class ServicePool:
         endpoints: The pickable endpoints, sorted by id. An instance keeps the same endpoint
             while it is registered with the same incarnation.
         serving: The endpoints that a call can reach, including its retries.
+        emptied_ns: The time at which the pool last lost its only usable instance.
         on_ejected: A callback that receives each endpoint when it is ejected.
         pick_now: The function behind ``pick``, for hot paths. Do not store it, because it is
             replaced whenever the pool changes.
@@ -99,7 +108,7 @@ class ServicePool:
         validate_policy(policy)
         self._random = random
         self.service = service
-        self._policy: PolicyName | PolicyFunction = policy
+        self.policy: PolicyName | PolicyFunction = policy
         self._panics, self._zone = panic, zone
         self._peers = Counter[tuple[str, str, bool]]()
         """The healthy instances by ``_kind_of``, less those that postponed changes have taken."""
@@ -112,14 +121,23 @@ class ServicePool:
         self._shared_ns = 0
         """The time at which the shares were last updated."""
         self._due_ns = self._weights_end_ns = NEVER
-        self._routing = Routing(policy, zone, random, clock)
+        self._routing = Routing(policy, zone, random)
         self.on_ejected: Callable[[TrackedEndpoint], None] = lambda _: None
         self._latency = Latency(clock)
         self._known: dict[InstanceId, TrackedEndpoint] = {}
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         self.serving: tuple[TrackedEndpoint, ...] = ()
         self.pick_now = self._refuse
+        self.emptied_ns = -NEVER
+        self._has_keys = False
+        self._callers_instance: TrackedEndpoint | None = None
         self._why_none = why_none(service, ())
+
+    def set_policy(self, policy: PolicyName | PolicyFunction) -> None:
+        """Set the policy, which takes effect with the next ``replace``."""
+        if policy != self.policy:
+            self.policy, self._has_keys, self._callers_instance = policy, False, None
+            self._routing.set_policy(policy)
 
     def replace(
         self,
@@ -147,7 +165,7 @@ class ServicePool:
             if endpoint.is_withdrawn and is_resolvable(endpoint.record):
                 endpoint.is_withdrawn = False
         self._peers.clear()
-        if len(records) >= _POSTPONES_FROM and self._policy == DEFAULT_POLICY and not self._panics:
+        if len(records) >= _POSTPONES_FROM and self.policy == DEFAULT_POLICY and not self._panics:
             self._peers.update(map(self._kind_of, filter(is_pickable, records)))
         expected = [each for each in known.values() if _should_serve(each.record)]
         before = set(self.endpoints)
@@ -167,9 +185,11 @@ class ServicePool:
         began_ns = NEVER if self._began_ns is None else self._began_ns
         if began_ns < now_ns - SLOW_START_NS < self._latency.last_contact_ns:
             for endpoint in set(self.endpoints) - before:
-                endpoint.joined_ns = max(now_ns, endpoint.returns_ns)
+                endpoint.joined_ns = max(now_ns, endpoint.ejection.returns_ns)
         if not self.endpoints:
             self._why_none = why_none(self.service, records, excluded)
+            if before:
+                self.emptied_ns = now_ns
         self._routing.replace(self.endpoints, expected, rule, can_report=can_report)
         self._share_out(now_ns)
 
@@ -248,12 +268,29 @@ class ServicePool:
 
         Raises:
             NoInstance: No instance is available. The message explains why.
-            Invalid: A key was passed, but the policy is not "affinity".
         """
-        if key is None:
+        if isinstance(key, CallerKey) and (endpoint := self.callers_instance):
+            return endpoint
+        if (digest := _digest(key)) is None:
             return self.pick_now()
-        digest = self._digest(key)
-        return self._first_group(digest).pick(digest, self._latency.usual_ns)
+        self._has_keys, endpoint = True, self._first_group(digest).pick(digest)
+        if isinstance(key, CallerKey):
+            self._callers_instance = endpoint
+        return endpoint
+
+    @property
+    def callers_instance(self) -> TrackedEndpoint | None:
+        """The instance that a ``CallerKey`` has used, for as long as it may keep that instance."""
+        endpoint = self._callers_instance
+        return endpoint if endpoint and self._routing.accepts_keys(endpoint) else None
+
+    def safer_than(self, picked: TrackedEndpoint) -> TrackedEndpoint:
+        """Replace a pick that has ``skips``, for a call that could not be repeated.
+
+        The replacement has the same version, so that splits hold and a rollout sees the failures.
+        """
+        picked.skips = max(picked.skips - 1, 0)
+        return self._routing.group_of(picked).pick_working() or picked
 
     def pick_except(
         self,
@@ -276,9 +313,8 @@ class ServicePool:
 
         Raises:
             NoInstance: No untried instance is available.
-            Invalid: A key was passed, but the policy is not "affinity".
         """
-        digest, now_ns = self._digest(key), self._clock()
+        digest, now_ns = _digest(key), self._clock()
         if tried and self.serving:
             tiers = self._routing.for_retry(filter(None, map(self.find, tried)), digest)
         else:
@@ -293,12 +329,6 @@ class ServicePool:
             f"This call has already tried all {len(self.serving)} available instances "
             f"of {self.service}. Report the last failure, or try again later."
         )
-
-    def _digest(self, key: AffinityKey | None) -> bytes | None:
-        if key is None:
-            return None
-        validate_keyed(self._policy)
-        return digest_of(key) if key or isinstance(key, int) else None
 
     def _first_group(self, digest: bytes | None) -> Group:
         return self._routing.first(digest) or self._refuse()
@@ -320,6 +350,16 @@ class ServicePool:
         assert endpoint.in_flight >= 0, "Each call must be started once and ended once."
         self.learn(endpoint, elapsed_ns, outcome)
 
+    def note_overdue(self, endpoint: TrackedEndpoint, began_ns: int) -> None:
+        """Count an open call as a failure if only other instances have responded since it began.
+
+        Without this, a caller that has no timeout would never eject a hung instance.
+        """
+        elapsed_ns = self._clock() - began_ns
+        is_silent = endpoint.overload.accepted_ns < began_ns < self._served_ns
+        if is_silent and elapsed_ns > SLOWEST * self._latency.usual_ns and not self._has_keys:
+            self.learn(endpoint, elapsed_ns, None)
+
     def learn(self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome | None) -> None:
         """Record an outcome, or None for an abandoned call, without changing ``in_flight``."""
         ok = None if outcome is None else outcome == "success"
@@ -334,20 +374,27 @@ class ServicePool:
         if isinstance(policy := self._routing.group_of(endpoint).policy, LeastResponseTime):
             policy.note_call(endpoint, elapsed_ns, self._latency.usual_ns, now_ns)
         why = self._judge(endpoint, elapsed_ns, outcome, now_ns)
+        if outcome != "failed_before_sending":
+            failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
+            endpoint.skips = min(failures * _SKIPS_PER_FAILURE, _SKIPS_MAX)
         if not ok and outcome != "client_error" and self._routing.note_failure(endpoint, now_ns):
             self._due_ns = now_ns
-        is_sound = ok and endpoint.failure_rate + endpoint.rejection_rate < 0.001
+        is_sound = ok and endpoint.error_rate < 0.001
         is_known = is_sound and elapsed_ns < KNOWN_S * 1e9
         endpoint.known_until_s = now_ns / 1e9 + KNOWN_S if is_known else 0.0
-        if endpoint.overloaded_until_ns > now_ns:
+        if endpoint.overload.until_ns > now_ns:
             pause_ns = len(self.endpoints) * _SHARING_PAUSE_NS
             self._due_ns = min(self._due_ns, self._shared_ns + pause_ns)
-        if why and endpoint.returns_ns <= now_ns:
-            outliers.eject(endpoint, why, now_ns, self._random())
+        if why and endpoint.ejection.returns_ns <= now_ns:
+            endpoint.ejection.eject(why, now_ns, self._random())
+            endpoint.joined_ns = endpoint.ejection.returns_ns
             self._share_out(now_ns)
             self.on_ejected(endpoint)
         elif endpoint.is_out and self._have_all_left_failed(endpoint, now_ns):
-            outliers.pardon(self._routing.rivals(endpoint)[0], now_ns)
+            for each in self._routing.rivals(endpoint)[0]:
+                if each.ejection.returns_ns > now_ns:
+                    each.ejection.cancel()
+                    each.joined_ns = None
             self._share_out(now_ns)
         elif now_ns >= self._due_ns:
             self._share_out(now_ns)
@@ -356,36 +403,40 @@ class ServicePool:
         self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome | None, now_ns: int
     ) -> str:
         """Update an endpoint's statistics, and return the reason to eject it, or ""."""
-        if outcome == "overloaded":
-            overload.note_rejection(endpoint, now_ns)
-            if endpoint.load_weight > _SPILL_WEIGHT:
-                self._spills_until_ns = now_ns + _SPILL_NS
-            return overload.why_broken(endpoint, self._routing.rivals_of_canary(endpoint))
+        ejection = endpoint.ejection
         if outcome in ("success", "client_error"):
             self._served_ns = now_ns
-            overload.note_acceptance(endpoint)
-            outliers.note_served(endpoint)
-            if outcome == "success" and outliers.note_latency(endpoint, elapsed_ns):
+            endpoint.overload.note_acceptance(now_ns)
+            ejection.note_served()
+            # With keys, the instances serve different users, so their speeds are not comparable.
+            if outcome == "success" and ejection.note_latency(elapsed_ns) and not self._has_keys:
                 peers = sample_of(self._routing.group_of(endpoint).endpoints)
-                return outliers.why_slow(endpoint, peers)
+                return ejection.why_slow([each.ejection for each in peers])
             return ""
+        peers = sample_of(self._routing.rivals(endpoint)[0])
+        for peer in peers:  # The next success of a peer is evidence, so it must be recorded.
+            peer.known_until_s = 0.0
+        if outcome == "overloaded":
+            endpoint.overload.note_rejection(now_ns)
+            if endpoint.load_weight > _SPILL_WEIGHT:
+                self._spills_until_ns = now_ns + _SPILL_NS
+            if now_ns - endpoint.overload.began_ns < SLOW_FACTOR * self._latency.usual_ns:
+                return ""  # The instance may be full of calls that it has accepted.
+            return endpoint.overload.why_broken([each.overload for each in peers], now_ns)
         failure: outliers.Failure = "unsent"
         if outcome != "failed_before_sending":
             failure = outliers.kind_of_sent_failure(
                 elapsed_ns, SLOW_FACTOR * self._latency.usual_ns
             )
-        outliers.note_failure(endpoint, failure, now_ns - elapsed_ns, now_ns, self._served_ns)
-        peers = sample_of(self._routing.rivals(endpoint)[0])
-        for peer in peers:  # The next success of a peer is evidence, so it must be recorded.
-            peer.known_until_s = 0.0
-        if why := outliers.why_failing(endpoint, failure, peers):
+        ejection.note_failure(failure, now_ns - elapsed_ns, now_ns, self._served_ns)
+        if why := ejection.why_failing(failure, [each.ejection for each in peers]):
             self._latency.penalize(endpoint)
         return why
 
     def _have_all_left_failed(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
         rivals, left = self._routing.rivals(endpoint)
         have_failed = all(each.is_out for each in left)
-        return have_failed and any(each.returns_ns > now_ns for each in rivals)
+        return have_failed and any(each.ejection.returns_ns > now_ns for each in rivals)
 
     def find(self, instance_id: InstanceId) -> TrackedEndpoint | None:
         """Look up an instance, whether or not it can be picked.
@@ -429,7 +480,7 @@ class ServicePool:
             compared = ()
         versions = routing.versions
         return Choice(
-            name_of(self._policy),
+            name_of(self.policy),
             None if chosen is None else candidate(chosen),
             tuple(map(candidate, dict.fromkeys(compared))),
             tuple(map(candidate, known)),
@@ -453,6 +504,10 @@ class ServicePool:
 
     def _refuse(self) -> NoReturn:
         raise NoInstance(self._why_none)
+
+
+def _digest(key: AffinityKey | None) -> bytes | None:
+    return digest_of(key) if key or isinstance(key, int) else None
 
 
 def _should_serve(record: Record) -> bool:

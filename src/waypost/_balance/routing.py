@@ -15,11 +15,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from waypost._balance.affinity import Affinity
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.group import Group, sample_of
-from waypost._balance.outliers import fails_often
+from waypost._balance.group import Group
+from waypost._balance.outliers import FAILING
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import create_policy
 from waypost._balance.split import Split, golden_sequence
@@ -98,11 +97,9 @@ class Versions:
 class Routing:
     """The groups of a pool: one for each version, and one for the calls that ignore versions."""
 
-    def __init__(
-        self, policy: PolicyName | PolicyFunction, zone: str, random: Rng, clock: Callable[[], int]
-    ) -> None:
+    def __init__(self, policy: PolicyName | PolicyFunction, zone: str, random: Rng) -> None:
         self._policy: PolicyName | PolicyFunction = policy
-        self._zone, self._random, self._clock = zone, random, clock
+        self._zone, self._random = zone, random
         self._rule: RoutingRule | None = None
         self._canary: str | None = None
         """The new version of the active rollout, if there is one."""
@@ -125,8 +122,13 @@ class Routing:
         self._preferred: tuple[TrackedEndpoint, ...] = ()
 
     def _new_group(self) -> Group:
-        affinity = Affinity(self._clock) if self._policy == "affinity" else None
-        return Group(create_policy(self._policy, self._random), affinity, self._random)
+        return Group(create_policy(self._policy, self._random), self._random)
+
+    def set_policy(self, policy: PolicyName | PolicyFunction) -> None:
+        """Set the policy, which takes effect with the next ``share_out``."""
+        self._policy = policy
+        for group in (self._whole, *self.groups.values()):
+            group.next_policy = create_policy(policy, self._random)
 
     def replace(
         self,
@@ -172,7 +174,7 @@ class Routing:
             versions = Versions(rule, groups, self._points, now_ns, is_rollout=is_rollout)
             self.versions = versions
             for endpoint in (each for v in versions.ejected for each in groups[v].endpoints):
-                endpoint.why = f"ejected because {endpoint.why_ejected}"
+                endpoint.why = f"ejected because {endpoint.ejection.why}"
             serving += tuple(each for version in shares for each in groups[version].reserves)
             self._preferred = tuple(e for v in versions.split.shares for e in groups[v].preferred)
         else:
@@ -195,7 +197,7 @@ class Routing:
             is_canary
             and self._patience
             and now_ns >= self._next_second_ns
-            and fails_often(endpoint)
+            and endpoint.error_rate > FAILING
         ):
             self._patience -= 1
             self._next_second_ns = now_ns + 1_000_000_000
@@ -231,6 +233,13 @@ class Routing:
         group = self.groups.get(endpoint.instance.version) if self.versions else None
         return group or self._whole
 
+    def accepts_keys(self, endpoint: TrackedEndpoint) -> bool:
+        """Return True if an instance is usable and not ejected, and its version has a share."""
+        versions = self.versions
+        has_share = not versions or endpoint.instance.version in versions.split.shares
+        is_usable = endpoint in self.group_of(endpoint).ranking().weights
+        return has_share and is_usable and not (endpoint.is_ejected or endpoint.is_withdrawn)
+
     def rivals(
         self, endpoint: TrackedEndpoint
     ) -> tuple[Sequence[TrackedEndpoint], Sequence[TrackedEndpoint]]:
@@ -242,13 +251,6 @@ class Routing:
             group = self.groups.get(endpoint.instance.version)
             return (group.endpoints, group.preferred) if group else ((), ())
         return self._whole.endpoints, self._preferred
-
-    def rivals_of_canary(self, endpoint: TrackedEndpoint) -> Sequence[TrackedEndpoint]:
-        """Return some instances of other versions, if no rollout judges this canary instance."""
-        canary = self._canary
-        if endpoint.instance.version != canary or not self.versions or self.versions.is_rollout:
-            return ()
-        return [each for each in sample_of(self._preferred) if each.instance.version != canary]
 
     def why_unused(self, endpoint: TrackedEndpoint) -> str:
         """Return the reason why a usable instance's version receives no calls, or ""."""

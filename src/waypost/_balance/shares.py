@@ -56,13 +56,13 @@ def assign_shares(
         endpoint.share, endpoint.why = 1.0, ""
         if endpoint.joined_ns is None:
             continue
-        if endpoint.returns_ns > now_ns:
-            due_ns = min(due_ns, endpoint.returns_ns)
+        if endpoint.ejection.returns_ns > now_ns:
+            due_ns = min(due_ns, endpoint.ejection.returns_ns)
             endpoint.why = (
-                f"not ejected because too few instances remain, although {endpoint.why_ejected}"
+                f"not ejected because too few instances remain, although {endpoint.ejection.why}"
             )
             if (room := room - 1) >= 0:
-                endpoint.share, endpoint.why = 0.0, f"ejected because {endpoint.why_ejected}"
+                endpoint.share, endpoint.why = 0.0, f"ejected because {endpoint.ejection.why}"
             continue
         step = 1 + (now_ns - endpoint.joined_ns) * _SLOW_START_STEPS // SLOW_START_NS
         if step < _SLOW_START_STEPS:
@@ -76,12 +76,12 @@ def assign_shares(
         # traffic. Give every instance its full share.
         for endpoint in usable:
             endpoint.share, endpoint.why = 1.0, ""
-    reductions = overload.reductions(usable, now_ns)
-    for endpoint, factor in reductions.items():
-        endpoint.share, endpoint.why = endpoint.share * factor, "overloaded"
-        due_ns = min(due_ns, endpoint.overloaded_until_ns)
+    reductions = overload.reductions([each.overload for each in usable], now_ns)
     for endpoint in candidates:
-        endpoint.key_share = endpoint.share
+        endpoint.is_ejected = not endpoint.share
+        if factor := reductions.get(endpoint.overload):
+            endpoint.share, endpoint.why = endpoint.share * factor, "overloaded"
+            due_ns = min(due_ns, endpoint.overload.until_ns)
     if zone:
         _prefer_zone(usable, reductions, expected, zone, uses_weights=uses_weights)
     return due_ns
@@ -89,7 +89,7 @@ def assign_shares(
 
 def _prefer_zone(
     usable: list[TrackedEndpoint],
-    reductions: Mapping[TrackedEndpoint, float],
+    reductions: Mapping[overload.Overload, float],
     expected: Sequence[TrackedEndpoint],
     zone: str,
     *,
@@ -102,7 +102,8 @@ def _prefer_zone(
 
     capacities = defaultdict[str, float](float)
     for endpoint in usable:
-        capacities[endpoint.instance.zone] += weight_of(endpoint) * reductions.get(endpoint, 1)
+        factor = reductions.get(endpoint.overload, 1)
+        capacities[endpoint.instance.zone] += weight_of(endpoint) * factor
     here = capacities.pop(zone, 0.0)
     elsewhere = sum(capacities.values())
     if not here or not elsewhere:

@@ -1,8 +1,10 @@
-"""Load-balancing and retry logic that the adapters for all client libraries share.
+"""Calls by service name, for any client library.
 
-``service_names`` decides which URLs name a service. ``balancer`` holds the settings and finds the
-``route`` to that service. ``balanced_call`` decides about retries and ``hedged_call`` about hedges.
-``sync_call`` and ``async_call`` run the attempts, ``open_body`` follows a streamed response, and
-``call_report`` records the call. An adapter, such as ``waypost.requests``, only sends a request to
-one instance and classifies its library's errors.
+``service_names`` decides which URLs name a service, and ``balancer`` finds the ``route`` to that
+service and its ``settings``. ``loops`` runs the attempts of a ``call``. After a failure,
+``failover`` gets the next step from ``_balance.retries``. ``open_body`` follows a streamed
+response, and ``report`` explains a call.
+
+An adapter in ``integrations`` only sends a request to one instance, and classifies its library's
+errors.
 """

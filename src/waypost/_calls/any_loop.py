@@ -1,6 +1,6 @@
-"""Waiting that works on asyncio and on Trio, which httpx also supports.
+"""Waiting that works on asyncio and on Trio.
 
-AnyIO is a dependency of httpx, and is imported only outside asyncio.
+AnyIO is imported only outside asyncio. The client libraries that support Trio depend on it.
 """
 
 import asyncio

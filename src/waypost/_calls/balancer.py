@@ -1,18 +1,17 @@
 """Load-balancing settings, and the registry clients and routes that a process shares."""
 
 import os
-import re
 import weakref
 from collections.abc import Collection, Mapping, Sequence
-from fnmatch import translate
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from waypost._balance import DEFAULT_POLICY, PolicyFunction, PolicyName
+from waypost._balance import PolicyFunction, PolicyName
 from waypost._balance.policy_names import validate_keyed, validate_policy
 from waypost._calls.request import KeyFunction
 from waypost._calls.route import Route
 from waypost._calls.service_names import ServiceNames
+from waypost._calls.settings import Settings
 from waypost._client.consumer_core import ConsumerCore, open_consumer
 from waypost._client.fork_safe import ForkSafeClient
 from waypost._client.forks import after_fork
@@ -21,33 +20,43 @@ from waypost._client.os_threads import OsLock
 from waypost._client.service import LiveService
 from waypost._client.variables import NAMESPACE_VARIABLE
 from waypost._connection_files import ADDRESS_VARIABLE
+from waypost._protocol.call_settings import (
+    CALLER_KEY,
+    CallSettings,
+    validate_key,
+    validate_server_name,
+)
 from waypost._protocol.concealed import conceal
-from waypost._protocol.http_methods import IDEMPOTENT_METHODS
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:
     from waypost._client.blocking import BlockingRegistry
     from waypost._client.registry import Registry
 
+_SETTINGS_MAX: Final = 256
+"""The number of different settings at which their cache is cleared, to bound memory use."""
+
 
 class Balancer:
-    """The load-balancing, retry and hedging settings for calls to services.
+    """The caller's own settings for calls to services.
 
     Pass a balancer to any client integration, such as ``waypost.httpx.Transport``. Several clients
-    can share one balancer.
+    can share one balancer. An argument replaces the setting of the same name that a service has in
+    ``[services.NAME.calls]``. The defaults below apply if neither is set.
     """
 
     def __init__(
         self,
         registry: "str | Registry | BlockingRegistry | None" = None,
         *,
-        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction | None = None,
         key: str | KeyFunction | None = None,
-        max_attempts: int = 3,
+        max_attempts: int | None = None,
         attempt_timeout: float | None = None,
         deadline: float | None = None,
-        hedge: float | None = None,
-        idempotent: Collection[str] = (),
+        wait: float | None = None,
+        idempotent: Collection[str] | None = None,
+        server_name: str | None = None,
         services: Collection[str] | None = None,
         near: str | None = None,
         panic: bool = False,
@@ -62,21 +71,22 @@ class Balancer:
                 ``$WAYPOST``.
             policy: The load-balancing policy: "least_response_time" (the default), "affinity",
                 "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
-            key: The source of each call's key for the "affinity" policy. It is the name of a header
-                or of gRPC metadata, or a function that takes a ``CallRequest`` and returns a
-                string, bytes, an integer or None. Calls without a key are balanced normally.
-            max_attempts: The maximum number of times that a request is sent. Attempts that fail to
-                connect do not count.
-            attempt_timeout: How long each attempt waits for its response to start, in seconds. By
-                default, only the library's own timeouts apply.
-            deadline: The time limit for a call including all of its attempts, in seconds.
-            hedge: How long an idempotent call waits before it is also sent to a second instance, in
-                seconds. The first attempt stays open, and the first success is used. By default,
-                a read waits twice the slowest recent response time but at least 1 second, and a
-                write is hedged only as a last resort. A number applies to reads and idempotent
-                writes alike. ``math.inf`` disables hedging.
+            key: The source of each call's key for the "affinity" policy, which it also selects. It
+                is "header:NAME" (or only the name), "cookie:NAME", "caller" for one instance per
+                process, or a function that takes a ``CallRequest`` and returns a string, bytes, an
+                integer or None. Calls without a key use "least_response_time".
+            max_attempts: The maximum number of times that a request is sent, which is 3 by default.
+                Attempts that fail to connect do not count.
+            attempt_timeout: How long each attempt waits for its response to start, in seconds. An
+                idempotent request then goes to another instance. Defaults to ``math.inf``.
+            deadline: How long all attempts together wait for a response to start, in seconds.
+                Defaults to ``math.inf``. The library's own timeout always applies too.
+            wait: How long a call waits for the next instance if the last one has just left, in
+                seconds. Defaults to 3, and 0 disables the wait.
             idempotent: Glob patterns of additional calls that are safe to retry, such as "POST
                 /search*" for HTTP, "/shop.Orders/Get*" for gRPC, or "*" for all calls.
+            server_name: The ``Host`` and the TLS name for all instances. With the default, "", they
+                are the host in the URL.
             services: If set, only these hosts and hosts that end in ".waypost" are treated as
                 services, with any port. By default, any host without a dot may also be a service.
             near: The zone to prefer. Defaults to ``$WAYPOST_ZONE``.
@@ -87,39 +97,39 @@ class Balancer:
             meta: Only call instances whose metadata contains all of these pairs.
 
         Raises:
-            Invalid: The policy is unknown, only one of ``key`` and the "affinity" policy was
-                passed, a number is not positive, or a single string was passed instead of a list.
+            Invalid: The policy is unknown or does not fit the key, a name is malformed, a number is
+                out of range, or a single string was passed instead of a list.
         """
         registry = conceal(registry)
-        validate_policy(policy)
-        _validate_key(policy, key)
+        policy = policy if policy is not None or key is None else "affinity"
+        if policy is not None:
+            validate_policy(policy)
+        if server_name:
+            validate_server_name(server_name)
         numbers = {
             "max_attempts": max_attempts,
             "attempt_timeout": attempt_timeout,
             "deadline": deadline,
-            "hedge": hedge,
+            "wait": wait,
         }
         for field, number in numbers.items():
-            if number is not None and (isinstance(number, bool) or not number > 0):
-                raise Invalid(
-                    f"The {field} option must be a number greater than 0, not {number}. Omit it "
-                    "to use the default.",
-                    field=field,
-                )
+            _validate_number(field, number)
         lists: dict[str, object] = {"idempotent": idempotent, "services": services, "tags": tags}
         for field, given in lists.items():
             if isinstance(given, str | bool):
                 raise Invalid(
                     f"The {field} option must be a list of strings, not {given!r}.", field=field
                 )
+        arguments: dict[str, object] = {
+            **numbers,
+            "policy": policy,
+            "key": _checked_key(policy, key),
+            "idempotent": None if idempotent is None else tuple(idempotent),
+            "server_name": server_name,
+        }
         self._router = CallRouter(
             registry,
-            key=key.lower() if isinstance(key, str) else key,
-            max_attempts=max_attempts,
-            attempt_timeout_s=attempt_timeout,
-            deadline_s=deadline,
-            hedge_s=hedge,
-            idempotent=idempotent,
+            arguments={name: value for name, value in arguments.items() if value is not None},
             services=services,
             view={
                 "policy": policy,
@@ -132,15 +142,31 @@ class Balancer:
         )
 
 
-def _validate_key(policy: PolicyName | PolicyFunction, key: object) -> None:
+def _validate_number(field: str, number: object) -> None:
+    if number is None or (field == "wait" and number == 0):
+        return
+    if isinstance(number, bool) or not (isinstance(number, int | float) and number > 0):
+        raise Invalid(
+            f"The {field} option must be a number greater than 0, not {number!r}. Omit it to use "
+            "the default.",
+            field=field,
+        )
+
+
+def _checked_key(policy: PolicyName | PolicyFunction | None, key: object) -> object:
+    """Return a key function, a key as a service would declare it, or None."""
     if key is not None:
         validate_keyed(policy)
-    if policy == "affinity" and not (callable(key) or (key and isinstance(key, str))):
+    if isinstance(key, str):
+        key = key if key == CALLER_KEY or ":" in key else f"header:{key}"
+        validate_key(key)
+    elif policy == "affinity" and not callable(key):
         raise Invalid(
-            f"The affinity policy needs a header name or a function as its key, not {key!r}. Pass "
-            "one, as in key='x-user-id'.",
+            f"The affinity policy needs a string or a function as its key, not {key!r}. Pass one, "
+            "as in key='header:x-user-id'.",
             field="key",
         )
+    return key
 
 
 def router_of(balancer: Balancer | None) -> "CallRouter":
@@ -162,21 +188,14 @@ class CallRouter(ServiceNames):
         self,
         registry: "str | Registry | BlockingRegistry | None",
         *,
-        key: str | KeyFunction | None,
-        max_attempts: int,
-        attempt_timeout_s: float | None,
-        deadline_s: float | None,
-        hedge_s: float | None,
-        idempotent: Collection[str],
+        arguments: dict[str, Any],
         services: Collection[str] | None,
         view: dict[str, Any],
     ) -> None:
         """Store the settings. ``view`` holds the keyword arguments for ``ConsumerCore.service``."""
         super().__init__(services)
-        self.key = key
-        self.max_attempts, self.hedge_s = max_attempts, hedge_s
-        self.attempt_timeout_s, self.deadline_s = attempt_timeout_s, deadline_s
-        self.is_idempotent = re.compile("|".join(map(translate, idempotent)) or "(?!)").match
+        self._arguments = arguments
+        self._settings: dict[CallSettings, Settings] = {}
         self._registry = registry
         self._view = view
         _shared.add(self)
@@ -190,13 +209,14 @@ class CallRouter(ServiceNames):
         vars(self).update(state)
         _shared.add(self)
 
-    def may_repeat(self, method: str, target: str, headers: Collection[str]) -> bool:
-        """Return True if the method, path or headers make an HTTP request safe to retry."""
-        return (
-            method in IDEMPOTENT_METHODS
-            or self.is_idempotent(f"{method} {target.partition('?')[0]}") is not None
-            or "idempotency-key" in map(str.lower, headers)
-        )
+    def settings_for(self, service: LiveService) -> Settings:
+        """Return the current settings for a call to a service."""
+        declared = service.live_view.calls
+        if (settings := self._settings.get(declared)) is None:
+            if len(self._settings) >= _SETTINGS_MAX:
+                self._settings.clear()
+            settings = self._settings[declared] = Settings(self._arguments, declared)
+        return settings
 
     def route_to(self, name: str, tag: str = "") -> Route:
         """Return the route to a service, without waiting for its instances to load."""

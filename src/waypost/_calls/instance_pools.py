@@ -42,7 +42,7 @@ It is small because clients that make no more calls keep their connections in ad
 _counts: Final[dict[int, int]] = {}
 """The connections that count toward the process's limit, by the id of their ``InstancePools``."""
 _P = TypeVar("_P")
-_Call = tuple[TrackedEndpoint, str, WantedPort, bool]
+_Call = tuple[TrackedEndpoint, str, WantedPort, bool, str]
 
 
 def connections_max() -> int:
@@ -97,12 +97,13 @@ class InstancePools(Generic[_P]):
         name: str,
         port: WantedPort,
         needs_tls: bool,
+        server_name: str,
     ) -> _P:
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
         instance = endpoint.record.instance
-        latest = self._latest.get(call := (endpoint, name, port, needs_tls))
+        latest = self._latest.get(call := (endpoint, name, port, needs_tls, server_name))
         if latest is None or latest[0] is not instance:
-            to = destination_of(instance, name, port, needs_tls)
+            to = destination_of(instance, name, port, needs_tls, server_name)
             with self._lock:
                 group = self._groups.setdefault(service, _Group())
                 if (call, to) not in group.entries:

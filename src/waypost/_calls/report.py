@@ -40,12 +40,16 @@ class CallReport(msgspec.Struct):
         attempts: The attempts, in the order in which they started.
         seconds: The duration of the whole call.
         gave_up: The reason why a failed call was not retried again, or "" if the call succeeded.
+        settings: The value of each call setting, under the name and in the unit of ``Balancer``.
+        sources: The origin of each setting: "balancer", "service" or "default".
     """
 
     service: str
     attempts: list[AttemptReport] = []
     seconds: float = 0.0
     gave_up: str = ""
+    settings: dict[str, object] = {}
+    sources: dict[str, str] = {}
 
     def __str__(self) -> str:
         lines = [f"{self.service}, {self.seconds * 1000:.1f} ms: {self.gave_up or 'succeeded'}"]
@@ -53,7 +57,8 @@ class CallReport(msgspec.Struct):
             f"  {each.error or 'succeeded'} after {each.seconds * 1000:.1f} ms: {each.choice}"
             for each in self.attempts
         ]
-        return "\n".join(lines)
+        settings = (f"{k}={v!r} ({self.sources[k]})" for k, v in self.settings.items())
+        return "\n".join([*lines, f"  settings: {', '.join(settings)}"])
 
 
 observers: Final[list[Callable[[CallReport], None]]] = []

@@ -32,6 +32,22 @@ HeaderItems = Iterable[tuple[str | bytes, str | bytes]]
 _BAGGAGE_NAMES: Final = frozenset((BAGGAGE_HEADER, BAGGAGE_HEADER.encode()))
 
 
+def values_in(headers: HeaderItems, name: str) -> list[str]:
+    """Return the values of all headers with a lowercase name."""
+    size = len(name)  # The length is faster to compare.
+    return [text_of(v) for k, v in headers if len(k) == size and text_of(k).lower() == name]
+
+
+def key_in(headers: HeaderItems, source: str) -> str | None:
+    """Return the value of "header:NAME" or "cookie:NAME", or None if the request lacks it."""
+    kind, _, name = source.partition(":")
+    if kind == "header":
+        return next(iter(values_in(headers, name.lower())), None)
+    cookies = (each.partition("=") for each in ";".join(values_in(headers, "cookie")).split(";"))
+    # Only some libraries put quotes around a value.
+    return next((value.strip(' "') for key, _, value in cookies if key.strip() == name), None)
+
+
 def baggage_in(headers: HeaderItems) -> str:
     """Return the joined values of all ``baggage`` headers, or ""."""
     baggage = ""

@@ -34,13 +34,13 @@ class TlsPicker:
 
 
 def as_called(location: str, destination: Destination, called_url: str) -> str:
-    """Point a redirect to the service if it points to a plaintext instance's own name.
+    """Point a redirect to the service if it points to the name that has replaced the service's.
 
     A server builds redirects from ``Host``. The client would drop its credentials for another host.
     """
     with suppress(ValueError):  # The client library reports a malformed URL.
         url, called = urlsplit(location), urlsplit(called_url)
-        if url.netloc == destination.authority and url.scheme != "https":
+        if url.netloc == destination.authority and (destination.uses_tls or url.scheme != "https"):
             return url._replace(scheme=called.scheme, netloc=called.netloc).geturl()
     return location
 

@@ -15,7 +15,7 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
-from waypost._balance import DEFAULT_POLICY, AffinityKey, PolicyFunction, PolicyName
+from waypost._balance import AffinityKey, PolicyFunction, PolicyName
 from waypost._client.check import Check
 from waypost._client.core import ClientCore, open_core
 from waypost._client.crashes import crash_of
@@ -113,7 +113,7 @@ class BlockingService(_Living[LiveService]):
     @property
     def policy(self) -> PolicyName | PolicyFunction:
         """The load-balancing policy that picks instances."""
-        return self._wrapped().policy
+        return self._wrapped().pool.policy
 
     @property
     def records(self) -> tuple[Record, ...]:
@@ -138,12 +138,13 @@ class BlockingService(_Living[LiveService]):
             The chosen instance.
 
         Raises:
-            Invalid: A key was passed, but the policy is not "affinity".
+            Invalid: A key was passed, and also a policy other than "affinity".
             NoInstance: No instance is available. The message explains why.
             Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
-        return self._ready_for_call().pool.pick(key).instance
+        service = self._ready_for_call()
+        return service.pool.pick(service.key_for(key)).instance
 
     def call(self, *, key: AffinityKey | None = None) -> "BlockingCall":
         """Pick an instance for a ``with`` block, and record the outcome for load balancing.
@@ -433,7 +434,7 @@ class BlockingRegistry:
     def service(
         self,
         name: ServiceName,
-        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction | None = None,
         *,
         tags: Sequence[str] = (),
         zone: str = "",
@@ -450,8 +451,9 @@ class BlockingRegistry:
 
         Args:
             name: The service name, such as "orders" or "team-a/orders".
-            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
+            policy: The load-balancing policy: "least_response_time", "affinity", "random",
+                "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``. Defaults to the
+                service's setting, or else to "least_response_time".
             tags: Only include instances that have all of these tags.
             zone: Only include instances in this zone.
             version: Only include instances with this version.

@@ -104,7 +104,7 @@ class ConsumerCore:
     def service(
         self,
         name: ServiceName,
-        policy: PolicyName | PolicyFunction,
+        policy: PolicyName | PolicyFunction | None,
         *,
         tags: Sequence[str] = (),
         zone: str = "",
@@ -114,7 +114,8 @@ class ConsumerCore:
         panic: bool = False,
     ) -> LiveService:
         """Return the ``LiveService`` for these arguments, creating and caching it on first use."""
-        validate_policy(policy)
+        if policy is not None:
+            validate_policy(policy)
         validate_service(name)
         query = query_of("any", tags, zone, version, meta)
         near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
@@ -123,7 +124,7 @@ class ConsumerCore:
     def _service(
         self,
         name: ServiceName,
-        policy: PolicyName | PolicyFunction,
+        policy: PolicyName | PolicyFunction | None,
         query: Query,
         near: str,
         panic: bool,

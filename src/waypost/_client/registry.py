@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from waypost._balance import DEFAULT_POLICY, PolicyFunction, PolicyName
+from waypost._balance import PolicyFunction, PolicyName
 from waypost._balance.load_weights import REPORT_S
 from waypost._client.application import SafeLogger
 from waypost._client.arguments import (
@@ -895,7 +895,7 @@ class Registry:
     def service(
         self,
         name: ServiceName,
-        policy: PolicyName | PolicyFunction = DEFAULT_POLICY,
+        policy: PolicyName | PolicyFunction | None = None,
         *,
         tags: Sequence[str] = (),
         zone: str = "",
@@ -912,8 +912,9 @@ class Registry:
 
         Args:
             name: The service name, such as "orders" or "team-a/orders".
-            policy: The load-balancing policy: "least_response_time" (the default), "affinity",
-                "random", "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``.
+            policy: The load-balancing policy: "least_response_time", "affinity", "random",
+                "round_robin", "weighted" or a ``waypost.balance.PolicyFunction``. Defaults to the
+                service's setting, or else to "least_response_time".
             tags: Only include instances that have all of these tags.
             zone: Only include instances in this zone.
             version: Only include instances with this version.

@@ -12,6 +12,7 @@ An uncontended lock costs about 0.1 microseconds.
 """
 
 import asyncio
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -30,6 +31,8 @@ from waypost._balance import (
     ServicePool,
     TrackedEndpoint,
 )
+from waypost._balance.affinity import CallerKey
+from waypost._balance.policy_names import validate_keyed
 from waypost._client.application import SafeLogger, never_raises, report_fault
 from waypost._client.lanes import lane_or
 from waypost._client.live_views import LiveView
@@ -37,6 +40,7 @@ from waypost._client.os_threads import OsLock
 from waypost._client.pauses import QUIET_S, PauseDetector
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
+from waypost._protocol.call_settings import CALLER_KEY, DEFAULT_POLICY
 from waypost._protocol.counter_lock import counter_lock
 from waypost._protocol.offers import serving
 from waypost._protocol.queries import matching, select
@@ -60,6 +64,8 @@ The time is shorter than ``IDLE_S``, because an empty view is of no use during a
 """
 LANE_WAIT_S: Final = 1.0
 """How long ``Service.pick`` may block the event loop to load a lane, which takes one round trip."""
+_CALLER_SEED: Final = os.urandom(16).hex()
+"""Distinguishes the processes of different containers, which often have the same pid."""
 _NO_ERRORS: Final = frozenset(("success", "client_error", None))
 
 
@@ -90,7 +96,7 @@ class Service:
     @property
     def policy(self) -> PolicyName | PolicyFunction:
         """The load-balancing policy that picks instances."""
-        return self._live.policy
+        return self._live.pool.policy
 
     async def ready(self) -> None:
         """Wait until the instances have been loaded from the registry or the cache.
@@ -124,14 +130,14 @@ class Service:
             The chosen instance.
 
         Raises:
-            Invalid: A key was passed, but the policy is not "affinity".
+            Invalid: A key was passed, and also a policy other than "affinity".
             NoInstance: No instance is available, or the view has not been loaded yet.
         """
         live = self._live.current()
         if live.lanes and (lane := lane_or(live.own_lane)) in live.lanes:
             live = live.for_lane(lane)
             live.load_briefly()
-        return live.pool.pick(key).instance
+        return live.pool.pick(live.key_for(key)).instance
 
     def call(self, *, key: AffinityKey | None = None) -> "ServiceCall":
         """Pick an instance for an ``async with`` block, and record the outcome for load balancing.
@@ -185,7 +191,7 @@ class LiveService:
         self,
         live_view: LiveView,
         query: Query,
-        policy: PolicyName | PolicyFunction,
+        policy: PolicyName | PolicyFunction | None,
         *,
         client_loop: ClientLoop,
         random: Callable[[], float],
@@ -238,9 +244,15 @@ class LiveService:
         """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
         self.in_flight = 0
         """The number of calls in flight, including those to instances that have been removed."""
-        self.policy: PolicyName | PolicyFunction = policy
+        self._own_policy: PolicyName | PolicyFunction | None = policy
+        """The policy that the application has chosen, or None to use that of the service."""
         self.pool = ServicePool(
-            policy, random=random, clock=clock_ns, service=live_view.service, zone=near, panic=panic
+            DEFAULT_POLICY,
+            random=random,
+            clock=clock_ns,
+            service=live_view.service,
+            zone=near,
+            panic=panic,
         )
         self.pool.on_ejected = self._log_ejection
         live_view.on_weights.append(self._weigh)
@@ -335,10 +347,18 @@ class LiveService:
     def _note_caught_up(self) -> None:
         self._has_caught_up, self._pauses.used_at = self.is_ready, time()
 
+    def key_for(self, key: AffinityKey | None) -> AffinityKey | None:
+        """Return the key for a pick without a request, which may be that of this process."""
+        if key is not None:
+            validate_keyed(self._own_policy)
+        elif self._own_policy is None and self.live_view.calls.key == CALLER_KEY:
+            return caller_key()
+        return key
+
     def pick_for_call(self, key: AffinityKey | None) -> TrackedEndpoint:
         """Pick the instance for a call, and count the call as failed if there is none."""
         try:
-            return self.pool.pick(key)
+            return self.pool.pick(self.key_for(key))
         except NoInstance:
             self.count_failed_call("no_instance")
             raise
@@ -500,6 +520,12 @@ class LiveService:
                 report_fault("the statistics of an instance")
         return elapsed_ns
 
+    @never_raises
+    def note_overdue(self, started: "StartedCall") -> None:
+        """Pass a call that has had no response for ``OVERDUE_S`` to the pool."""
+        with self._lock:
+            self.pool.note_overdue(started.endpoint, started.began_ns)
+
     def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
         """Count a call, and stop tracking it without affecting the choice of instances."""
         self.count(started, None, self._clock_ns() - started.began_ns if is_timed else None, "")
@@ -510,7 +536,8 @@ class LiveService:
 
         Return True if the service was released.
         """
-        self.idle_s = 0.0 if self.holders or self.in_flight else self.idle_s + elapsed_s
+        is_used = self.holders or self.in_flight or self.pool.callers_instance
+        self.idle_s = 0.0 if is_used else self.idle_s + elapsed_s
         if self.idle_s > (IDLE_S if self.records or self.pool.endpoints else EMPTY_IDLE_S):
             self.is_released = True
             self.live_view.on_weights.remove(self._weigh)
@@ -539,7 +566,7 @@ class LiveService:
             self.pool.weigh(weights)
 
     def _log_ejection(self, endpoint: TrackedEndpoint) -> None:
-        outcome = endpoint.why or f"ejected because {endpoint.why_ejected}"
+        outcome = endpoint.why or f"ejected because {endpoint.ejection.why}"
         scope = "For marked calls, instance" if self.is_marked else "Instance"
         log.warning("%s %s/%s was %s.", scope, self.name, endpoint.id, outcome)
 
@@ -564,11 +591,17 @@ class LiveService:
         excluded = len(registered) - len(records)
         with self._lock:
             self.lanes, self.pool.service = self.live_view.lanes, self.name
+            self.pool.set_policy(self._own_policy or self.live_view.calls.policy or DEFAULT_POLICY)
             self.pool.replace(candidates, excluded=excluded, rule=rule, can_report=can_report)
             # Another thread takes either attribute as a sign that the pool is filled.
             self.records, self.is_ready = records, self.live_view.view.source is not None
         in_use = [each.record for each in self.pool.endpoints if each.record.suspect]
         self.live_view.suspects_in_use[self] = in_use
+
+
+def caller_key() -> CallerKey:
+    """Return the affinity key of this process."""
+    return CallerKey(f"{_CALLER_SEED} {os.getpid()}")
 
 
 def status_of_error(error: BaseException, *, otherwise: str) -> str:
@@ -597,8 +630,9 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
             self.service.in_flight -= 1
 
     def count_overdue(self) -> None:
-        """Count the call as overdue for the next traffic report."""
+        """Count the call as overdue for the pool and the next traffic report."""
         service, instance = self.service, self.instance
+        service.note_overdue(self)
         if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
             key = service.name, instance.id, instance.version, service.is_marked, "", OVERDUE
             traffic.tally.count(key)

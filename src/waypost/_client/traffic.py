@@ -12,7 +12,6 @@ The client that owns a hooked server's instance makes no calls. It reports that 
 
 import asyncio
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from time import monotonic_ns
@@ -29,11 +28,8 @@ from waypost._protocol.tally import Tally
 from waypost._protocol.traffic import (
     OVERDUE_S,
     REPORT_S,
-    Overdue,
     TrafficSource,
-    decode_overdue_counts,
 )
-from waypost.model import InstanceId, ServiceName
 
 log = SafeLogger("waypost.client")
 
@@ -106,37 +102,6 @@ class TrafficReporter:
         with suppress(RuntimeError):  # The loop may be closed.
             self._loop.call_soon_threadsafe(send)
             sent.acquire(True, SEND_S)
-
-    def report_overdue(
-        self,
-        service: ServiceName,
-        instance_id: InstanceId,
-        on_response: Callable[[dict[InstanceId, float]], None],
-    ) -> bool:
-        """Report an overdue attempt at once, without blocking. Any thread may call this method.
-
-        ``on_response`` receives the reports of all consumers, on the client loop. It receives none
-        if the request fails, and may never be called. Return False if no node accepts the report.
-        """
-        connection = self._channel.connection
-        if self._pid != os.getpid() or connection is None or not connection.welcome.traffic_ms:
-            return False
-        if connection.is_silent:
-            return False
-
-        def receive(response: "asyncio.Future[bytes]") -> None:
-            has_failed = response.cancelled() or response.exception() is not None
-            on_response({} if has_failed else decode_overdue_counts(response.result()))
-
-        def send() -> None:
-            body = wire.encode(Overdue(service, instance_id))
-            connection.start_request(wire.OVERDUE, body).add_done_callback(receive)
-
-        try:
-            self._loop.call_soon_threadsafe(send)
-        except RuntimeError:  # The loop is closed.
-            return False
-        return True
 
     def start_over(self) -> None:
         """End the current period after a pause, and treat the next calls as first calls."""

@@ -1,6 +1,6 @@
 """The traffic reports of all sources: counts of attempts and errors, and a latency histogram.
 
-Every attempt counts, including retries and hedges, so a retry cannot hide a failing instance.
+Every attempt counts, including retries, so a retry cannot hide a failing instance.
 Whole calls are counted separately, because only a call that fails in the end harms its consumer.
 Reports contain no URLs, headers or payloads.
 
@@ -94,7 +94,7 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     latency: dict[int, int] = {}
     """The number of attempts in each bucket, without the errors. Empty buckets are omitted.
 
-    An attempt that lost against a hedge counts with the time that the consumer waited. A gRPC
+    An attempt that the consumer itself has ended counts with the time that it waited. A gRPC
     stream is in no bucket, because the application decides how long it lasts.
     """
     client_errors: int = 0
@@ -161,13 +161,4 @@ class TrafficReport(msgspec.Struct, array_like=True, gc=False):
     """Whether the source has dropped some attempts, which marks the figures as partial."""
 
 
-class Overdue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The body of an ``OVERDUE`` frame: an instance that has not responded in time."""
-
-    service: str
-    id: str
-
-
 decode_report: Final = msgspec.msgpack.Decoder(TrafficReport).decode
-decode_overdue: Final = msgspec.msgpack.Decoder(Overdue).decode
-decode_overdue_counts: Final = msgspec.msgpack.Decoder(dict[str, float]).decode

@@ -109,12 +109,6 @@ ROLLOUT: Final = 31
 
 The response is a ``PIECE`` frame with the ``RolloutStatus``.
 """
-OVERDUE: Final = 54
-"""The frame kind with which a consumer reports an instance that has not responded in time.
-
-The body is ``Overdue`` (see ``traffic``). The response is a ``PIECE`` frame with the number of
-recent reports about each instance of the service.
-"""
 ATTEMPTS: Final = 55
 """The frame kind with which a gateway reports its attempts by address.
 

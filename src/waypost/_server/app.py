@@ -54,7 +54,6 @@ from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.traffic.addresses import InstanceAddresses
 from waypost._server.features.traffic.attempts import AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
-from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.notifications import Notifications
@@ -146,12 +145,11 @@ def build_features(
 
     routing, load_rounds = RoutingOperations(registry), LoadRounds(peers, lambda: node.catalog)
     traffic = Traffic(lambda: node.catalog, node.clock, node.wall_ms, peers)
-    overdue = OverdueInstances(node.clock, peers)
     addresses = InstanceAddresses(
         lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock())
     )
-    node.on_tick.extend((traffic.tick, overdue.tick, addresses.tick))
-    node.on_stop.extend((load_rounds.close, traffic.close, overdue.close))
+    node.on_tick.extend((traffic.tick, addresses.tick))
+    node.on_stop.extend((load_rounds.close, traffic.close))
     webhooks = Webhooks(probes, dialer)
     controller = RolloutController(node, routing, traffic, webhooks)
     registry.metrics.add(Notifications(node, controller, webhooks).metrics)
@@ -179,7 +177,6 @@ def build_features(
         traffic=traffic,
         addresses=addresses,
         attempts=AttemptReports(traffic, addresses),
-        overdue=overdue,
         load_rounds=load_rounds,
         diagnostics=Diagnostics(
             registry, NodeReports(node, peers, backup_schedule), traffic, survey, missing, faults

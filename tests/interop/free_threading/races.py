@@ -73,8 +73,7 @@ def http() -> None:
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     Thread(target=server.serve_forever, daemon=True).start()
     with waypost.connect() as registry:
-        # A hedge could still be in flight at the end.
-        pools = waypost.urllib3.PoolManager(balancer=waypost.Balancer(registry, hedge=float("inf")))
+        pools = waypost.urllib3.PoolManager(balancer=waypost.Balancer(registry))
         race(get, 1_000, register(registry, server.server_port))
         assert_idle(registry.service("orders"))
 

@@ -55,7 +55,6 @@ def random_frames(rng: random.Random) -> list[bytes]:
         (wire.LIST, None),
         (wire.LOAD, (service, instance.id, 1, 0, 0.1)),
         (wire.ATTEMPTS, {"attempts": [{"service": service, "status": 503, "address": "a:1"}]}),
-        (wire.OVERDUE, (service, instance.id)),
         (wire.TRAFFIC, ("fuzz", 5_000, {service: [(instance.id, "", (3, 1, {7: 2}))]})),
         (
             wire.INSPECT,

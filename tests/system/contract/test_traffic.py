@@ -4,7 +4,6 @@ from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import REPLICATED, on
 from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
-from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost.model import Instance
 
 
@@ -31,17 +30,6 @@ async def test_every_node_counts_each_call_once(cluster: Cluster, service: str) 
 
     await wait_until(lambda: all(total.requests >= len(seen) for total in seen.values()))
     assert {total.requests for total in seen.values()} == {len(seen)}
-
-
-async def test_every_node_learns_of_an_overdue_instance(cluster: Cluster, service: str) -> None:
-    first, *others = (cluster.up[name].features.overdue for name in cluster.names)
-    for other in others:
-
-        def has_learned(other: OverdueInstances = other) -> bool:
-            first.report("", service, "one")
-            return "one" in other.report("", service, "two")
-
-        await wait_until(has_learned)
 
 
 @on(REPLICATED)

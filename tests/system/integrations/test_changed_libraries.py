@@ -25,8 +25,8 @@ from tests.support.replicas import certified, replicas
 URL = "http://orders/items"
 
 
-async def slow_reads(name: str) -> None:
-    async with replicas("slow") as servers, caller(name, servers.balancer(hedge=0.01)) as call:
+async def retried_reads(name: str) -> None:
+    async with replicas("503") as servers, caller(name, servers.balancer()) as call:
         for _ in range(10):
             assert (await call("GET", URL)).status == 200
 
@@ -105,18 +105,18 @@ def warnings_of(modules: str, attribute: str, *scenario: str) -> list[str]:
 @pytest.mark.parametrize(
     ("modules", "attribute", "scenario", "consequences"),
     [
-        ("httpcore.", "_network_backend", ("slow_reads", "httpx"), ["not hedged"]),
-        ("httpx2.", "_pool", ("slow_reads", "httpx2"), ["not hedged"]),
+        ("httpcore.", "_network_backend", ("retried_reads", "httpx"), ["mocks"]),
+        ("httpx2.", "_pool", ("retried_reads", "httpx2"), ["mocks"]),
         ("httpcore2.", "_network_backend", ("named_instance", "httpx2 async"), ["name lookup"]),
         ("httpx.", "_transport_for_url", ("other_host_uses_proxy", "httpx"), ["uds"]),
         ("httpx2.", "_transport", ("other_host_uses_proxy", "httpx2 async"), ["uds"]),
-        ("urllib3.", "pool_classes_by_scheme", ("slow_reads", "requests"), ["not hedged"]),
-        ("urllib3.", "_new_conn", ("slow_reads", "requests"), ["not hedged"]),
-        ("urllib3.", "ConnectionCls", ("slow_reads", "urllib3"), ["not hedged"]),
+        ("urllib3.", "pool_classes_by_scheme", ("retried_reads", "requests"), ["mocks"]),
+        ("urllib3.", "_new_conn", ("retried_reads", "requests"), ["mocks"]),
+        ("urllib3.", "ConnectionCls", ("retried_reads", "urllib3"), ["mocks"]),
         ("aiohttp.client_reqrep", "_timer", ("spent_body_is_not_repeated",), ["subclass"]),
         ("aiohttp.client_reqrep", "_timer", ("truncated_response_fails",), ["truncated"]),
         ("aiohttp.client_reqrep", "_headers", ("redirect_keeps_tls",), []),
-        ("grpc._channel", "_channel", ("grpc_write_is_not_repeated",), ["retried", "not hedged"]),
+        ("grpc._channel", "_channel", ("grpc_write_is_not_repeated",), ["retried"]),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -131,25 +131,6 @@ def test_renamed_attribute_warns_once(
     assert len(warnings) == len(consequences), warnings
     for warning, consequence in zip(warnings, consequences, strict=True):
         assert re.match(rf"{start}\w+\.{attribute}, so .*{consequence}.*\. Upgrade", warning)
-
-
-@pytest.mark.parametrize("missing", ["segregated_call", "cancel"])
-def test_changed_grpc_core_is_not_observed(
-    missing: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The core is compiled, so its source cannot be edited."""
-    from waypost.integrations.grpc._internals import observe_calls
-
-    monkeypatch.setattr("waypost.integrations._library_changes._warned", {})
-    start = "segregated_call" if missing == "cancel" else "renamed"
-    method, handles = SimpleNamespace(_channel=SimpleNamespace(**{start: lambda: "handle"})), []
-    for _ in range(2):
-        observe_calls(method, handles.append)
-        assert getattr(method._channel, start)() == "handle"
-
-    assert not handles
-    (warning,) = caplog.messages
-    assert f".{missing}, so blocking gRPC calls are not hedged." in warning
 
 
 def test_changed_grpc_server_is_not_measured(

@@ -416,7 +416,6 @@ NATIVE: dict[int, list[object]] = {
         for name in ("odd", "orders")
     ],
     wire.ATTEMPTS: [*ATTEMPT_REPORTS],
-    wire.OVERDUE: [("odd", ID), ("orders", ID), ("odd", TEXT)],
     wire.CHECKS: ["odd"],
     wire.INSPECT: [
         wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)

@@ -3,6 +3,7 @@
 import heapq
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
+from itertools import product
 from random import Random
 
 import pytest
@@ -12,11 +13,13 @@ from tests.unit.balance.records import record
 from waypost._balance import Outcome, PolicyName, ServicePool, TrackedEndpoint, affinity
 from waypost._client.own_host import random_id
 from waypost._protocol.routing import RoutingRule
+from waypost.balance import Pool
 from waypost.errors import Invalid
 from waypost.model import Record
 
 SECOND = 1_000_000_000
 KEYS = range(1_000)
+CALLER = affinity.CallerKey("process")
 
 
 class Consumer:
@@ -81,7 +84,6 @@ def test_keys_follow_the_address_of_an_instance_with_a_default_id(service: str) 
 
     assert set(ports := ports_of_keys(before)) == {1, 2, 3, 4}
     assert ports_of_keys(after) == ports
-    # The clock stands still, so the consumers are busy and apply the load bound.
     assert ports_of_keys(overlapping) == ports
 
 
@@ -135,8 +137,7 @@ def test_pick_in_large_pool_hashes_few_instances(
     assert 100 <= len(hashed) < 1_000
 
 
-@pytest.mark.parametrize("outcome", ["failed_before_sending", "overloaded"])
-def test_key_spills_to_its_retry_instance_and_returns(outcome: Outcome) -> None:
+def test_key_moves_to_its_retry_instance_during_an_ejection() -> None:
     consumer = Consumer(replicas(8))
     consumer.gap_ns = 1_000_000
     home = consumer.call("alice")
@@ -146,7 +147,7 @@ def test_key_spills_to_its_retry_instance_and_returns(outcome: Outcome) -> None:
 
     for _ in range(20):
         if consumer.pool.pick("alice").id == home:
-            consumer.call("alice", outcome)
+            consumer.call("alice", "failed_before_sending")
 
     assert consumer.call("alice") == following != home
     assert [consumer.call(key) for key in others] == homes
@@ -169,32 +170,53 @@ def test_keys_move_only_to_the_version_that_grows() -> None:
         before = homes
 
 
-def test_spilled_or_retried_key_keeps_its_version() -> None:
+def test_busy_key_keeps_its_instance_and_its_retry_keeps_the_version() -> None:
     consumer = Consumer([*replicas(3, "a"), *replicas(3, "b")], RoutingRule({"a": 50, "b": 50}))
     pool, calls = consumer.pool, []
     for _ in range(600):
         pool.start(endpoint := pool.pick("hot"))
         calls.append(endpoint)
 
-    assert len(set(calls)) == 3
+    assert len(set(calls)) == 1
     calls.append(pool.pick_except([calls[0].id], "hot"))
     assert len({each.instance.version for each in calls}) == 1
 
 
-def test_few_busy_sessions_never_spill() -> None:
-    consumer = Consumer(replicas(16))
-    consumer.gap_ns = 1_000_000
+def test_overload_and_slowness_move_no_key() -> None:
+    consumer = Consumer(replicas(3))
+    pool, homes = consumer.pool, consumer.homes(range(30))
+    for turn, key in product(range(40), range(30)):
+        endpoint = pool.pick(key)
+        assert endpoint.id == homes[key]
+        consumer.now_ns += SECOND // 100
+        outcome = "overloaded" if endpoint.id == "0" and turn % 4 else "success"
+        pool.learn(endpoint, SECOND if endpoint.id == "1" else SECOND // 1_000, outcome)
 
-    assert len({(i % 3, consumer.call(i % 3)) for i in range(1_500)}) == 3
+
+def test_caller_keeps_its_instance_when_others_appear() -> None:
+    consumer = Consumer(replicas(2, "a"))
+    home = consumer.call(CALLER)
+    rule = RoutingRule({"a": 1, "b": 99})
+    consumer.pool.replace([*replicas(50, "a"), *replicas(2, "b")], rule=rule)
+
+    assert consumer.call(str(CALLER)) != home
+    assert consumer.call(CALLER) == home
 
 
-@pytest.mark.parametrize(("gap_ns", "spills"), [(SECOND, False), (1_000_000, True)])
-def test_popular_key_spills_only_from_a_busy_consumer(gap_ns: int, spills: bool) -> None:
-    consumer = Consumer(replicas(16))
-    consumer.gap_ns = gap_ns
-    calls = [(consumer.call("popular"), consumer.call(key))[0] for key in range(500)]
+@pytest.mark.parametrize("cause", ["rejection", "no share", "drain", "ejection"])
+def test_caller_leaves_its_instance_for_good(cause: str) -> None:
+    consumer, records = Consumer(replicas(1, "a")), [*replicas(1, "a"), *replicas(1, "b")]
+    assert consumer.call(CALLER) == "a0"
+    rules = {"rejection": RoutingRule(rejected=("a",)), "no share": RoutingRule({"a": 0, "b": 100})}
+    first = replace(records[0], health="draining") if cause == "drain" else records[0]
+    consumer.pool.replace([first, records[1]], rule=rules.get(cause))
+    for _ in range(2 * (cause == "ejection")):
+        consumer.call(CALLER, "failed_before_sending")
 
-    assert (len(set(calls)) > 1) is spills
+    assert consumer.call(CALLER) == "b0"
+    consumer.now_ns += 60 * SECOND
+    consumer.pool.replace(records, rule=RoutingRule({"a": 99, "b": 1}))
+    assert consumer.call(CALLER) == "b0"
 
 
 @pytest.mark.parametrize("key", [None, "", b""])
@@ -213,7 +235,7 @@ def test_pick_by_key_reports_no_comparison() -> None:
 
 def test_key_requires_the_affinity_policy() -> None:
     with pytest.raises(Invalid, match="policy='affinity'"):
-        ServicePool("random", random=Random(1).random, clock=lambda: 0).pick("alice")
+        Pool("random", random=Random(1).random, clock=lambda: 0).pick("alice")
 
 
 def simulate(
@@ -260,7 +282,7 @@ def simulate(
         ),
     ],
 )
-def test_affinity_doubles_the_hit_rate_and_bounds_the_load(
+def test_affinity_doubles_the_hit_rate(
     consumers: int, in_flight: int, calls: int, mean_ns: int
 ) -> None:
     usual, _ = simulate("round_robin", consumers, in_flight, calls, mean_ns)
@@ -268,4 +290,3 @@ def test_affinity_doubles_the_hit_rate_and_bounds_the_load(
     print(f"hit rate {hit_rate:.1%}, {hit_rate / usual:.2f} times round robin; load {load:.3f}")
 
     assert hit_rate >= 2 * usual
-    assert load <= 1.25

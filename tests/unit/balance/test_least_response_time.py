@@ -92,3 +92,16 @@ def test_retry_picks_better_of_two_untried_instances() -> None:
     retried = {pool.pick_except({"i00"}).id for _ in range(10)}
 
     assert retried == {"i01"}
+
+
+def test_call_that_never_ends_keeps_later_calls_away() -> None:
+    now_ns = 0
+    pool = ServicePool("least_response_time", random=Random(1).random, clock=lambda: now_ns)
+    pool.replace(map(record, "abc"))
+    for _ in range(600):
+        pool.start(endpoint := pool.pick())
+        now_ns += 10**9
+        if endpoint.id != "a":
+            pool.finish(endpoint, 10**7, "success")
+
+    assert pool.find("a").in_flight == 1

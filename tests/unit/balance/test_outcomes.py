@@ -61,12 +61,43 @@ def test_instant_client_errors_attract_no_calls(policy: str, names: str) -> None
 @pytest.mark.parametrize("full", ["a", "ab"])
 def test_overloaded_instance_gets_few_calls_until_recovery(policy: str, full: str) -> None:
     callers = Callers(policy)
-    callers.run(200, instant("overloaded", full))
+    callers.run(50, instant("overloaded", full))
 
-    assert callers.run(600, instant("overloaded", full))["a"] < 30
+    assert callers.run(100, instant("overloaded", full))["a"] < 8
     callers.run(400, instant("success", ""))
     assert callers.run(600, instant("success", ""))["a"] > 160
     assert not callers.ejected
+
+
+def test_instance_that_only_rejects_is_ejected(policy: str) -> None:
+    callers = Callers(policy, threads=1)
+    callers.run(150, instant("overloaded"))
+
+    assert [each.id for each in callers.ejected] == ["a"]
+
+
+def test_instance_that_hangs_is_ejected_without_a_timeout(policy: str) -> None:
+    callers = Callers(policy)
+    callers.run(50, instant("success", ""))
+    pool, began_ns = callers.pool, callers.now_ns + 1
+    callers.now_ns += 5 * 10**9
+    pool.learn(pool.find("b"), 10**8, "success")
+    for name in "ab" * 5:  # The calls to b are long polls.
+        pool.note_overdue(pool.find(name), began_ns)
+
+    assert [each.id for each in callers.ejected] == ["a"]
+
+
+def test_unrepeatable_calls_avoid_a_failed_instance_for_a_while(policy: str) -> None:
+    pool = Callers(policy).pool
+    pool.learn(failed := pool.find("a"), 10**6, "overloaded")
+    avoided = [pool.safer_than(failed) for _ in range(failed.skips)]
+
+    assert (len(avoided), failed in avoided, failed.skips) == (8, False, 0)
+    pool.learn(failed, 10**6, "failed_after_sending")
+    assert failed.skips == 16
+    pool.learn(failed, 10**6, "success")
+    assert failed.skips == 0
 
 
 def test_infrequent_caller_avoids_rejecting_instance(policy: str) -> None:

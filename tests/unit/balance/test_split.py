@@ -276,7 +276,9 @@ def test_suspect_version_keeps_its_share(policy: PolicyName, rule: RoutingRule) 
 def test_attempts_follow_the_order_of_preference(policy: PolicyName, key: str | None) -> None:
     records = [*suspects(old=2, unlisted=1), *fleet(bad=1)]
     pool = Consumer(records, RoutingRule({"old": 100, "bad": 0}), policy).pool
-    pool.find("old-1").returns_ns = 1 << 60  # An ejected instance precedes the next tier too.
+    pool.find("old-1").ejection.returns_ns = (
+        1 << 60
+    )  # An ejected instance precedes the next tier too.
 
     assert attempts(pool, key)[2:] == ["unlisted-0", "bad-0"]
 

@@ -20,12 +20,12 @@ URL = "http://orders/"
 
 
 @pytest.mark.parametrize("name", ["aiohttp", "httpx async"])
-async def test_canceled_call_ends_its_hedge(name: str) -> None:
-    async with replicas("hangs", "hangs") as servers:
-        balancer = servers.balancer(hedge=0.01)
+async def test_canceled_call_ends_its_attempt(name: str) -> None:
+    async with replicas("hangs") as servers:
+        balancer = servers.balancer()
         async with caller(name, balancer) as call:
             task = asyncio.create_task(call("GET", URL))
-            await wait_until(lambda: len(servers.requests) == 2, "both attempts arrive")
+            await wait_until(lambda: servers.requests, "the request arrives")
             task.cancel()
             await asyncio.wait([task])
 
@@ -98,7 +98,14 @@ def test_host_known_only_to_dns_is_not_a_service(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize(
-    "invalid", [{"max_attempts": 0}, {"hedge": True}, {"idempotent": "POST"}, {"policy": "best"}]
+    "invalid",
+    [
+        {"max_attempts": 0},
+        {"deadline": True},
+        {"wait": -1},
+        {"idempotent": "POST"},
+        {"policy": "best"},
+    ],
 )
 def test_invalid_option_is_rejected_by_name(invalid: dict[str, object]) -> None:
     with pytest.raises(waypost.Invalid, match=f"^The {next(iter(invalid))} option "):
@@ -120,7 +127,7 @@ async def test_burst_escapes_hung_instance() -> None:
     with socket.create_server(("127.0.0.1", 0)) as hung:
         async with replicas(count=1) as servers:
             servers.ports.append(hung.getsockname()[1])
-            async with caller("aiohttp", servers.balancer()) as call:
+            async with caller("aiohttp", servers.balancer(attempt_timeout=1)) as call:
                 await asyncio.gather(*(call("GET", URL) for _ in range(80)))
 
 

@@ -30,7 +30,9 @@ async def test_only_failed_idempotent_call_is_retried(
     kind: str, path: str, fault: str, sent: int
 ) -> None:
     async with grpc_replicas(fault) as servers:
-        balancer = servers.balancer(idempotent=["*/Get"], hedge=0.3 if fault == "hangs" else 60)
+        balancer = servers.balancer(
+            idempotent=["*/Get"], attempt_timeout=1 if fault == "hangs" else None
+        )
         outcome = await call_grpc(kind, balancer, path)
 
         assert outcome == (b"x" if sent == 2 else StatusCode[fault])
@@ -128,7 +130,7 @@ async def test_blocking_calls_escape_bad_hosts_and_end_when_dropped() -> None:
     async with grpc_replicas("hangs", dead=1) as servers:
         hosts = ",".join(f"localhost:{port}" for port in servers.ports)
         balancer = waypost.Balancer(
-            f"static:orders={hosts}", policy="round_robin", idempotent=["*/Get"], hedge=0.3
+            f"static:orders={hosts}", policy="round_robin", idempotent=["*/Get"], attempt_timeout=1
         )
         with waypost.grpc.channel("orders", balancer) as channel:
             await asyncio.to_thread(channel.unary_unary("/t.T/Get"), b"", TIMEOUT_S)

@@ -31,7 +31,7 @@ async def test_calls_use_one_connection_per_instance(name: str) -> None:
 @pytest.mark.parametrize("fault", ["503", "closes", "breaks off", "hangs"])
 async def test_idempotent_call_is_retried_on_another_instance(name: str, fault: str) -> None:
     async with replicas(fault) as servers:
-        balancer = servers.balancer(hedge=0.3 if fault == "hangs" else 60)
+        balancer = servers.balancer(attempt_timeout=1 if fault == "hangs" else None)
         async with caller(name, balancer) as call:
             assert (await call("PUT", URL, b"body")).status == 200
 
@@ -48,9 +48,7 @@ async def test_idempotent_call_is_retried_on_another_instance(name: str, fault: 
 async def test_post_or_generator_body_is_sent_once(name: str, method: str, fault: str) -> None:
     async with (
         replicas(fault) as servers,
-        caller(
-            name, servers.balancer(hedge=0.01, attempt_timeout=0.4 if fault == "hangs" else None)
-        ) as call,
+        caller(name, servers.balancer(attempt_timeout=0.4 if fault == "hangs" else None)) as call,
     ):
         body = b"body" if method == "POST" else iter([b"body"])
         (outcome,) = await asyncio.gather(call(method, URL, body), return_exceptions=True)
@@ -94,29 +92,6 @@ async def test_library_adds_no_attempts_to_the_default_three(name: str) -> None:
             await call("GET", URL)
 
         assert len(servers.requests) == 3
-
-
-async def test_slow_call_is_not_interrupted(name: str) -> None:
-    async with (
-        replicas(*["slow"] * 3) as servers,
-        caller(name, servers.balancer(hedge=0.1)) as call,
-    ):
-        assert (await call("GET", URL)).status == 200
-        assert len(servers.requests) <= 2
-
-
-@pytest.mark.parametrize(("timeout", "deadline"), [(0.2, None), (3_600, 0.3)])
-async def test_call_ends_at_its_timeout_or_deadline(
-    name: str, timeout: float, deadline: float | None
-) -> None:
-    async with (
-        replicas(*["hangs"] * 3) as servers,
-        caller(name, servers.balancer(deadline=deadline), timeout=timeout) as call,
-    ):
-        (error,) = await asyncio.gather(call("GET", URL), return_exceptions=True)
-
-        assert "Timeout" in repr(error)
-        assert len(servers.requests) <= 2
 
 
 async def test_redirects_and_cookies_follow_the_name(name: str) -> None:
@@ -198,7 +173,7 @@ async def test_removed_instance_is_disconnected_after_last_response(
 
 async def test_error_raised_by_body_does_not_resend_post(name: str) -> None:
     async with replicas() as servers, replicas(count=0, dead=1) as down:
-        async with caller(name, down.balancer()) as call:
+        async with caller(name, down.balancer(wait=0)) as call:
             (error,) = await asyncio.gather(call("GET", URL), return_exceptions=True)
 
         def body() -> Iterator[bytes]:

@@ -153,7 +153,7 @@ async def test_only_a_balanced_post_replaces_an_old_connection(
     monkeypatch.setattr(reuse, "floor", lambda _: 0)
     async with (
         replicas(count=instances) as servers,
-        caller(name, servers.balancer(policy="round_robin", hedge=60)) as call,
+        caller(name, servers.balancer(policy="round_robin")) as call,
     ):
         for _ in range(4):
             await call(method, URL)

@@ -159,14 +159,6 @@ async def test_urllib_repeats_only_an_unsent_post() -> None:
     assert [len(report.attempts) for report in reports] == [2, 1]
 
 
-async def test_urllib_hedges() -> None:
-    async with orders("hangs"), client("urllib") as call:
-        with waypost.explain() as reports:
-            await call("GET", URL)
-
-    assert reports[0].attempts[0].error == "abandoned"
-
-
 async def test_bare_pool_keeps_its_class_retries_and_redirects() -> None:
     class Connection(urllib3.connection.HTTPConnection):
         def endheaders(self, *arguments: Any, **options: Any) -> None:

@@ -55,7 +55,7 @@ async def grpc_servers(reached: list[int], faults: list[str]) -> AsyncIterator[l
 
 async def open_client(name: str, stack: AsyncExitStack, **options: Any) -> Any:
     """Return a function that sends an idempotent request with the given headers."""
-    balancer = waypost.Balancer(hedge=60, idempotent=["*"], **options)
+    balancer = waypost.Balancer(idempotent=["*"], **options)
     if name == "grpc aio":
         channel = await stack.enter_async_context(waypost.grpc.aio.channel("orders", balancer))
         return lambda headers: channel.unary_unary("/t.T/Get")(BODY, metadata=[*headers.items()])

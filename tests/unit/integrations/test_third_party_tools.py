@@ -41,7 +41,7 @@ async def test_tracer_that_patches_grpc_sees_each_call_once(
 
     monkeypatch.setattr(grpc, "insecure_channel", traced)
     async with grpc_replicas("hangs", dead=1) as servers:
-        balancer = servers.balancer(idempotent=["*/Get"], hedge=0.1)
+        balancer = servers.balancer(idempotent=["*/Get"], attempt_timeout=1)
         with waypost.grpc.channel("orders", balancer) as channel:
             assert await asyncio.to_thread(channel.unary_unary("/t.T/Get"), b"x", TIMEOUT_S) == b"x"
             stream = channel.unary_stream("/t.T/Twice")(b"x")

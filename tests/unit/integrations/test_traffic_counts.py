@@ -84,17 +84,6 @@ async def test_retries_count_and_client_errors_are_not_failures(
             await counter.expect(timed=12, failed=3)
 
 
-@pytest.mark.parametrize("name", ["requests", "aiohttp"])
-async def test_both_sides_of_a_hedge_count(name: str) -> None:
-    async with replicas("hangs") as servers:
-        counter = AttemptCounter.of(balancer := servers.balancer(hedge=0.05))
-        async with caller(name, balancer) as call:
-            await call("GET", "http://orders/")
-            await counter.expect(timed=2)
-        assert counter.buckets[-1] >= bucket_of(50_000_000)
-        assert counter.answered_and_failed == (1, 0)
-
-
 @pytest.mark.parametrize("name", CALLERS)
 async def test_call_without_an_instance_has_failed(name: str) -> None:
     async with replicas("200") as servers:

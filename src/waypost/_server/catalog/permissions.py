@@ -540,7 +540,6 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.READY: _may_see,
     wire.TRAFFIC: _may_call,
     wire.ATTEMPTS: _may_call,
-    wire.OVERDUE: _may_call,
     # The resolve grant does not cover checks, because their targets and output may hold passwords.
     wire.CHECKS: _may_see_checks,
     wire.DRAIN: _may_change,

@@ -17,7 +17,6 @@ from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.traffic.addresses import InstanceAddresses
 from waypost._server.features.traffic.attempts import AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
-from waypost._server.features.traffic.overdue import OverdueInstances
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations
 from waypost._server.features.traffic.routing import RoutingOperations
@@ -47,7 +46,6 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     traffic: Traffic
     addresses: InstanceAddresses
     attempts: AttemptReports
-    overdue: OverdueInstances
     load_rounds: LoadRounds
 
     diagnostics: Diagnostics

@@ -9,7 +9,8 @@ import socket
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from http.client import HTTPException, InvalidURL
+from http.client import HTTPException, HTTPResponse, InvalidURL
+from math import inf
 from typing import Any
 from urllib.error import URLError
 from urllib.parse import urlsplit
@@ -17,16 +18,15 @@ from urllib.parse import urlsplit
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import shorter
+from waypost._calls.loops import SyncCall
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems, baggage_in, with_baggage
 from waypost._calls.route import Route
-from waypost._calls.sync_call import SyncCall
 from waypost._calls.tls import as_called, with_scheme
 from waypost._client.lanes import mark_of
 from waypost._protocol.call_target import TARGET_HEADER, target_of
 from waypost._protocol.destinations import Destination, destination_of
-from waypost._protocol.http_methods import SAFE_METHODS
-from waypost.integrations._urllib.waits import SlicedResponse
+from waypost.integrations._urllib.responses import begin_response
 
 Open = Callable[[Any, bool], Any]
 """Sends an attempt's request, with TLS if the second argument is True.
@@ -64,7 +64,7 @@ def _followed(name: str) -> Any:
     return read
 
 
-class _Response(SlicedResponse):
+class _Response(HTTPResponse):
     open_body: OpenBody | None = None
     read, read1, readinto, readline = map(_followed, ("read", "read1", "readinto", "readline"))
 
@@ -87,24 +87,28 @@ class _UrllibCall(SyncCall[Any]):
         send: Open,
     ) -> None:
         self._request, self._called, self._headers, self._send = request, called, headers, send
-        self.needs_tls, method = request.type == "https", request.get_method()
-        is_idempotent = self.can_resend() and router.may_repeat(method, request.selector, headers)
-        super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
+        self.needs_tls = request.type == "https"
+        is_default = type(request.timeout) is object  # The default timeout is a sentinel.
+        self._timeout_s = socket.getdefaulttimeout() if is_default else request.timeout
+        can_resend = isinstance(request.data, bytes | None)
+        super().__init__(router, route, request.get_method(), can_resend, self._timeout_s or inf)
+
+    def target(self) -> str:
+        return str(self._request.selector)
 
     def headers(self) -> HeaderItems:
         return self._headers.items()
 
-    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
+    def send(self, endpoint: TrackedEndpoint) -> Any:
         instance, sent = endpoint.record.instance, copy.copy(self._request)
-        to = destination_of(instance, *self._called, self.needs_tls)
+        to = destination_of(instance, *self._called, self.needs_tls, self.settings.server_name)
         target = target_of(instance.service, instance.host, instance.port)
         sent.headers = self._headers.copy()
         sent.headers.pop("Proxy-authorization", None)  # A redirect keeps this header.
         sent.unredirected_hdrs = {TARGET_HEADER.capitalize(): target}
         if to.is_renamed and sent.headers.get("Host") == sent.host:
             sent.headers["Host"] = to.authority
-        is_default = type(sent.timeout) is object  # The default timeout is a sentinel.
-        sent.timeout = shorter(socket.getdefaulttimeout() if is_default else sent.timeout, limit_s)
+        sent.timeout = shorter(self._timeout_s, self.limit_s)
         sent.waypost_connect = partial(self._connect, to)
         response = self._send(sent, to.uses_tls)
         if location := response.headers.get("location"):
@@ -126,7 +130,8 @@ class _UrllibCall(SyncCall[Any]):
         # The certificate is verified for the connection's host.
         host = to.name if to.uses_tls else host
         connection = http_class(host, timeout=shorter(timeout, self.connect_s), **options)
-        connection._create_connection, connection.response_class = open_socket, _Response  # noqa: SLF001
+        connection._create_connection = open_socket  # noqa: SLF001
+        connection.response_class = partial(begin_response, _Response, self._timeout_s)
         try:
             connection.connect()
         except OSError as error:
@@ -151,9 +156,6 @@ class _UrllibCall(SyncCall[Any]):
 
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error.reason if isinstance(error, URLError) else error, TimeoutError)
-
-    def can_resend(self) -> bool:
-        return isinstance(self._request.data, bytes | None)
 
     def discard(self, response: Any) -> None:
         response.close()

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import sys
+from collections.abc import Awaitable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partial
@@ -14,21 +15,21 @@ import aiohttp
 from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse, hdrs
 
 from waypost._balance import Outcome, TrackedEndpoint
-from waypost._calls.async_call import AsyncCall
 from waypost._calls.balancer import (
     Balancer,
     CallRouter,
     router_of,
 )
+from waypost._calls.loops import AsyncCall
 from waypost._calls.open_body import OpenBody
 from waypost._calls.open_websocket import is_websocket
-from waypost._calls.request import CallRequest, HeaderItems, bytes_of
+from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
 from waypost._client.lanes import mark_of
 from waypost._protocol.baggage import BAGGAGE_HEADER
 from waypost._protocol.call_target import TARGET_HEADER
-from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
+from waypost._protocol.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.aiohttp._connections import Attempt, Connector
 from waypost.integrations.aiohttp._internals import call_identity, total_timeout
@@ -45,7 +46,7 @@ _failed: Final[ContextVar[tuple[ClientRequest, Exception] | None]] = ContextVar(
 )
 """The task's last request and its connection error, if aiohttp must not repeat the request.
 
-aiohttp repeats an idempotent request after such an error. That would repeat all of the attempts, or
+aiohttp repeats an idempotent request after such an error. That would exceed ``max_attempts``, or
 send a used-up generator as an empty body, so the middleware raises the error again instead.
 """
 
@@ -94,8 +95,7 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
             with mark:
                 return await call.run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-            is_spent = getattr(request.body, "consumed", False)
-            if request.method in IDEMPOTENT_METHODS and (len(call.tried) > 1 or is_spent):
+            if request.method in IDEMPOTENT_METHODS and call.tried:
                 if call_identity(request) is None:  # aiohttp never repeats after the base class.
                     raise aiohttp.ClientConnectionError(str(error)) from error
                 _failed.set((request, error))
@@ -119,34 +119,36 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             request.update_proxy(None, None, None)
         self._tls_name = request.server_hostname
         self.needs_tls = url.scheme in TLS_SCHEMES
-        is_idempotent = isinstance(request.body, _WHOLE_BODIES) and (
-            request.method in IDEMPOTENT_METHODS
-            or router.may_repeat(request.method, url.path, request.headers)
+        # Only the connector learns the caller's timeout. Until then, aiohttp enforces it alone.
+        super().__init__(
+            router, route, request.method, isinstance(request.body, _WHOLE_BODIES), inf
         )
-        super().__init__(router, route, is_idempotent, request.method in SAFE_METHODS)
 
     def headers(self) -> HeaderItems:
         return self._request.headers.items()
 
-    def describe(self, headers: dict[str, str]) -> CallRequest:
-        url = self._url
+    def target(self) -> str:
+        return self._url.raw_path_qs
+
+    def body(self) -> bytes | None:
         body: object = self._request.body
         if isinstance(body, aiohttp.BytesPayload):  # Its ``as_bytes`` is a coroutine.
             body = body.decode("latin-1").encode("latin-1")
-        method = self._request.method
-        return CallRequest(method, url.raw_path, url.raw_query_string, headers, bytes_of(body))
+        return bytes_of(body)
 
-    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> ClientResponse:
-        if limit_s < inf:
-            return await self._send_within(endpoint, limit_s)
+    async def send(self, endpoint: TrackedEndpoint) -> ClientResponse:
         request: Any = self._request
         url, service = self._url, self.route.service
         pool = self._pools.of(
-            service, endpoint, url.raw_host or "", url.explicit_port, self.needs_tls
+            service,
+            endpoint,
+            url.raw_host or "",
+            url.explicit_port,
+            self.needs_tls,
+            self.settings.server_name,
         )
         to = pool.destination
-        # A hedge runs while the first attempt is still using the original request, and an outer
-        # middleware may send the original again.
+        # An earlier attempt may still be closing, and a middleware may send the original again.
         if len(self.tried) > 1 or to.is_renamed:
             request = copy.copy(request)
             request.url, request.server_hostname = url, self._tls_name
@@ -156,7 +158,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         request.headers[TARGET_HEADER] = pool.target
         request.waypost_attempt = attempt = Attempt(self, endpoint, url, pool)
         try:
-            response = await self._handler(request)
+            sending = self._handler(request)
+            response = await (sending if self.limit_s == inf else self._limited(sending, attempt))
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
             if attempt.use is not None and attempt.use.chunked_type is not None:
                 pool.reuse.note_closed()
@@ -178,17 +181,19 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             await _read_ahead(response)
         return response
 
-    async def _send_within(self, endpoint: TrackedEndpoint, limit_s: float) -> ClientResponse:
-        limit = asyncio.timeout(limit_s)
+    async def _limited(
+        self, sending: Awaitable[ClientResponse], attempt: Attempt
+    ) -> ClientResponse:
+        limit = asyncio.timeout(self.limit_s)
         try:
             async with limit:
-                return await self.send(endpoint, inf)
+                return await sending
         except TimeoutError:
             if not limit.expired():
                 raise
-            raise aiohttp.SocketTimeoutError(
-                f"The instance did not respond within {limit_s:.3g} s."
-            ) from None
+            is_unsent = attempt.has_dialed and attempt.use is None
+            kind = aiohttp.ConnectionTimeoutError if is_unsent else aiohttp.SocketTimeoutError
+            raise kind(f"The instance did not respond within {self.limit_s:.3g} s.") from None
 
     async def discard(self, response: ClientResponse) -> None:
         response.close()
@@ -203,9 +208,6 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
 
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, TimeoutError)
-
-    def can_resend(self) -> bool:
-        return isinstance(self._request.body, _WHOLE_BODIES)
 
     def has_open_body(self, response: ClientResponse) -> bool:
         return response.connection is not None

@@ -17,9 +17,9 @@ from aiohttp.connector import Connection
 from yarl import URL
 
 from waypost._balance import ServicePool, TrackedEndpoint
-from waypost._calls.async_call import AsyncCall
 from waypost._calls.call import shorter
 from waypost._calls.instance_pools import InstancePools
+from waypost._calls.loops import AsyncCall
 from waypost._calls.reuse import is_too_old, reuse_of
 from waypost._protocol.addresses import Address
 from waypost._protocol.call_target import target_of
@@ -71,6 +71,8 @@ class Attempt(msgspec.Struct):
     endpoint: TrackedEndpoint
     url: URL
     pool: InstancePool
+    has_dialed: bool = False
+    """Whether the attempt has requested a connection to its instance."""
     use: LatestUse | None = None
     """The state of the connection, once the attempt has one."""
 
@@ -102,7 +104,9 @@ class Connector:
                 latest.pool.connections.pop(connection.protocol, None)
             return connection
         call, to = attempt.call, attempt.pool.destination
-        call.note_total(timeout.total or inf)
+        attempt.has_dialed = True
+        if timeout.total:
+            call.ends_s = min(call.ends_s, call.began_s + timeout.total)
         original, connect_s, limited = self._cached
         if original is not timeout or connect_s != call.connect_s:
             limited = _limited(timeout, call.connect_s)
@@ -137,7 +141,12 @@ class Connector:
         service = call.route.service
         # The attempt's pool may have been closed while the attempt had no connection.
         pool = self.pools.of(
-            service, endpoint, url.raw_host or "", url.explicit_port, call.needs_tls
+            service,
+            endpoint,
+            url.raw_host or "",
+            url.explicit_port,
+            call.needs_tls,
+            call.settings.server_name,
         )
         use = LatestUse(pool, service.pool, endpoint)
         if latest is not None:

@@ -2,7 +2,6 @@
 
 import gc
 import time
-from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
@@ -15,7 +14,6 @@ _CORE_CONNECTING: Final = [state.value[0] for state in CONNECTING]
 _CORE_FAILED: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0]
 _WATCH_S: Final = 0.05
 """The longest wait in gRPC's core, which cannot be interrupted by Ctrl-C or the caller's limit."""
-_NOT_HEDGED: Final = "blocking gRPC calls are not hedged"
 
 
 def _attribute_of_inner(channel: object) -> str | None:
@@ -76,38 +74,6 @@ def connects(channel: Any, timeout_s: float | None) -> bool:
     while (state := check(True)) in _CORE_CONNECTING and time.time() < ends_s:
         watch(state, time.time() + _WATCH_S)
     return bool(state != _CORE_FAILED)
-
-
-class _ObservedCore:
-    """A wrapper around a channel of gRPC's core that reports each blocking call."""
-
-    def __init__(self, core: Any, on_call: Callable[[Any], None]) -> None:
-        self._core, self._start, self._on_call = core, core.segregated_call, on_call
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._core, name)
-
-    def segregated_call(self, *arguments: Any, **options: Any) -> Any:
-        handle = self._start(*arguments, **options)
-        if hasattr(handle, "cancel"):
-            self._on_call(handle)
-        else:
-            warn_of_missing(grpc, "SegregatedCall.cancel", _NOT_HEDGED)
-        return handle
-
-
-def observe_calls(method: Any, on_call: Callable[[Any], None]) -> None:
-    """Have a unary method pass the handle of each blocking call to ``on_call``."""
-    try:
-        if not isinstance(method._channel, _ObservedCore):
-            method._channel = _ObservedCore(method._channel, on_call)
-    except AttributeError as error:
-        warn_of_missing(grpc, f"{type(error.obj).__name__}.{error.name}", _NOT_HEDGED)
-
-
-def cancel(handle: Any, why: str) -> None:
-    """Cancel a blocking call from another thread, which gRPC's public API cannot do."""
-    handle.cancel(grpc.StatusCode.CANCELLED.value[0], why)
 
 
 def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:

@@ -13,11 +13,11 @@ from grpc import StatusCode
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._balance.outcome import outcome_of_grpc_code
+from waypost._balance.retries import SHORTEST_S, FailureKind, Return, Wait
 from waypost._calls.balancer import Balancer, router_of
-from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
+from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.request import (
-    CallRequest,
     HeaderItems,
     baggage_in,
     with_baggage,
@@ -29,7 +29,6 @@ from waypost._client.service import LiveService, StartedCall
 from waypost._protocol.call_target import REJECTED_HEADER, TARGET_HEADER, target_of
 from waypost._protocol.destinations import Destination
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.statuses import CONNECT
 from waypost._protocol.tally import is_early
 from waypost.integrations.grpc._internals import is_disconnected, layers_of
 from waypost.model import Instance, dotted_name, validate_service
@@ -39,17 +38,14 @@ POLL_S: Final = 0.05
 
 Each poll only reads local memory, so frequent polling is cheap.
 """
-_NO_SIDE_EFFECTS: Final = 1
-"""The ``idempotency_level`` of a method that only reads."""
+_REFUSAL_S: Final = 0.25
+"""The time in which a refusal arrives. The start of a stream should not block for longer."""
 Options = Sequence[tuple[str, Any]]
 _USER_AGENT: Final = "grpc.secondary_user_agent"
 _PUSHBACK: Final = "grpc-retry-pushback-ms"
 """The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""
-_PUSHBACK_S_MAX: Final = 10.0
-"""The longest pushback that a call without a deadline waits for.
-
-The caller has not asked for retries, so an error is more useful than a long, silent pause.
-"""
+_BROKEN: Final = re.compile("Socket closed|Connection reset|Broken pipe|Stream removed")
+"""Details with which gRPC reports a broken connection, which has no status code of its own."""
 _MESSAGE_ERRORS: Final = (
     "message larger than max",
     "Exception serializing request",
@@ -108,8 +104,7 @@ class NamedChannel:
         def connect(instance: Instance, to: Destination) -> SubChannel:
             target = join_host_port(to.host, to.port)
             key = "grpc.ssl_target_name_override" if to.uses_tls else "grpc.default_authority"
-            # gRPC derives both names from its target, unless an option replaces them.
-            own: dict[str, Any] = {} if to.is_renamed else {key: to.name}
+            own: dict[str, Any] = {key: to.authority}
             agent = dict(options).get(_USER_AGENT, "")
             called = target_of(instance.service, instance.host, instance.port)
             named = {_USER_AGENT: f"{agent} {TARGET_HEADER}/{called}".lstrip()}
@@ -125,8 +120,9 @@ class NamedChannel:
         self.subs = InstancePools(connect)
         self.method_classes: dict[str, Callable[..., Any]]
 
-    def sub_channel(self, route: Route, endpoint: TrackedEndpoint) -> SubChannel:
-        return self.subs.of(route.service, endpoint, self._authority, "grpc", self.needs_tls)
+    def sub_channel(self, call: BalancedCall[Any], endpoint: TrackedEndpoint) -> SubChannel:
+        service, name = call.route.service, call.settings.server_name
+        return self.subs.of(service, endpoint, self._authority, "grpc", self.needs_tls, name)
 
     def _service(self) -> LiveService:
         router, host = self.router, self.host
@@ -177,16 +173,14 @@ class NamedMethod:
         more: dict[str, Any],
     ) -> None:
         self.channel, self.kind, self.path = channel, kind, path
-        level = _declared_idempotency(path) if kind == "unary_unary" else None
-        self.is_read = level == _NO_SIDE_EFFECTS
-        self.is_idempotent = level is not None and bool(level or channel.router.is_idempotent(path))
+        self.is_idempotent = bool(_declared_idempotency(path))
         self._arguments = path, codecs, more
 
-    def at(self, route: Route, endpoint: TrackedEndpoint) -> Any:
+    def at(self, call: BalancedCall[Any], endpoint: TrackedEndpoint) -> Any:
         """Return the gRPC callable that invokes this method on the given instance."""
         if self.channel.is_closed:
             raise ValueError("The channel is closed. Open a new one.")
-        sub = self.channel.sub_channel(route, endpoint)
+        sub = self.channel.sub_channel(call, endpoint)
         path, codecs, more = self._arguments
         # Key the cache by method path instead of by stub. Interceptors and some programs create a
         # new stub for every call, which would make the cache grow without limit.
@@ -216,6 +210,7 @@ def _pushback_s(trailers: Any) -> float | None:
 
 class GrpcCall(BalancedCall[Any]):
     _unsent_error: Exception | None = None
+    _has_given_up = False
     _opened: StartedCall | None = None
     """The current attempt of a stream or a future."""
 
@@ -227,20 +222,27 @@ class GrpcCall(BalancedCall[Any]):
         timeout_s: float | None,
         options: dict[str, Any],
     ) -> None:
-        self.method, self.request, self.options = method, request, options
+        self.rpc, self.request, self.options = method, request, options
         self.needs_tls = method.channel.needs_tls
-        super().__init__(
-            method.channel.router, route, method.is_idempotent, method.is_read, timeout_s
-        )
-        if method.kind != "unary_unary":  # Apply only the caller's own timeout to streams.
-            self.ends_s = inf if timeout_s is None else monotonic() + timeout_s
+        self.is_timed = is_unary = method.kind == "unary_unary"
+        timeout_s = inf if timeout_s is None else timeout_s
+        super().__init__(method.channel.router, route, "POST", is_unary, timeout_s)
+        self.limit_s = min(self.limit_s, max(timeout_s, SHORTEST_S))
+        if not is_unary:  # A deadline in gRPC would end a stream that is still flowing.
+            self.ends_s = self.began_s + timeout_s
 
     def headers(self) -> HeaderItems:
         return self.options.get("metadata") or ()
 
-    def describe(self, headers: dict[str, str]) -> CallRequest:
-        message = self.request if self.method.kind.startswith("unary") else None
-        return CallRequest("POST", self.method.path, "", headers, message)
+    def target(self) -> str:
+        return self.rpc.path
+
+    def body(self) -> Any:
+        return self.request if self.rpc.kind.startswith("unary") else None
+
+    def may_repeat(self) -> bool:
+        globs = self.settings.idempotent
+        return self.rpc.is_idempotent or bool(globs and globs.match(self.rpc.path))
 
     @property
     def left_s(self) -> float | None:
@@ -248,7 +250,7 @@ class GrpcCall(BalancedCall[Any]):
 
     @property
     def waits_for_instance(self) -> bool:
-        if not self.options.get("wait_for_ready") or self.method.channel.is_closed:
+        if not self.options.get("wait_for_ready") or self.rpc.channel.is_closed:
             return False
         self.route.service.idle_s = 0.0
         return not self.route.service.pool.serving and self.left_s != 0
@@ -261,9 +263,6 @@ class GrpcCall(BalancedCall[Any]):
         """Return the call options, disabling ``wait_for_ready`` if other instances can be tried."""
         return self.options | {"wait_for_ready": False} if self.has_others else self.options
 
-    def renew_limit(self) -> None:
-        self._first_limit_s = self.limit_s()
-
     def note_error(self, error: Any, endpoint: TrackedEndpoint) -> None:
         """Record whether a gRPC error means that no servicer has seen the request.
 
@@ -275,10 +274,8 @@ class GrpcCall(BalancedCall[Any]):
         rejection = REJECTED_HEADER, target_of(instance.service, instance.host, instance.port)
         if rejection in map(tuple, error.trailing_metadata() or ()):
             self._unsent_error = error
-        if (pushback_s := _pushback_s(error.trailing_metadata())) is not None:
-            self.not_before_s = max(self.not_before_s, monotonic() + pushback_s)
-        channel = self.method.channel.sub_channel(self.route, endpoint).channel
-        has_failed = not self.method.channel.is_closed and is_disconnected(channel)
+        channel = self.rpc.channel.sub_channel(self, endpoint).channel
+        has_failed = not self.rpc.channel.is_closed and is_disconnected(channel)
         if has_failed and (error.details() or "").startswith(
             ("failed to connect", "errors resolving")
         ):
@@ -294,7 +291,7 @@ class GrpcCall(BalancedCall[Any]):
     def _outcome_of_status(self, code: StatusCode, details: str | None, trailers: Any) -> Outcome:
         if code is StatusCode.OK:
             return "success"
-        if self.method.channel.is_closed or any(map((details or "").__contains__, _MESSAGE_ERRORS)):
+        if self.rpc.channel.is_closed or any(map((details or "").__contains__, _MESSAGE_ERRORS)):
             return "client_error"
         if code is StatusCode.CANCELLED:  # A server that is shutting down cancels its calls.
             return "failed_after_sending"
@@ -308,23 +305,17 @@ class GrpcCall(BalancedCall[Any]):
     def is_response(self, error: Exception) -> bool:
         return hasattr(error, "trailing_metadata")
 
-    def another(
-        self,
-        outcome: Outcome,
-        otherwise: TrackedEndpoint | None = None,
-        *,
-        is_timeout: bool = False,
-    ) -> TrackedEndpoint | None:
-        now_s = monotonic()
-        latest_s = self.ends_s if self.ends_s < inf else now_s + _PUSHBACK_S_MAX
-        if self.not_before_s > (now_s if is_timeout else latest_s):
-            if self._report is not None:
-                self._report.gave_up = "the server's pushback forbids a retry"
-            return None
-        if outcome == "overloaded" and self.not_before_s:  # The instance has invited a retry.
-            endpoints = self.route.service.pool.endpoints
-            otherwise = next((each for each in endpoints if each.id == self.tried[-1]), None)
-        return super().another(outcome, otherwise, is_timeout=is_timeout)
+    def kind_of(self, error: Any, outcome: Outcome, elapsed_s: float) -> FailureKind:
+        kind = super().kind_of(error, outcome, elapsed_s)
+        is_unavailable = kind == "status" and error.code() is StatusCode.UNAVAILABLE
+        return "reset" if is_unavailable and _BROKEN.search(error.details() or "") else kind
+
+    def is_refusal(self, error: Any) -> bool:
+        return "refused" in (error.details() or "")
+
+    def retry_at_s(self, error: Any) -> float | None:
+        pushback_s = _pushback_s(error.trailing_metadata())
+        return None if pushback_s is None else monotonic() + pushback_s
 
     def name_of(self, error: Any) -> str:
         return str(error.code().name) if self.is_response(error) else super().name_of(error)
@@ -332,25 +323,38 @@ class GrpcCall(BalancedCall[Any]):
     def candidates(self) -> Iterator[Any]:
         """Choose the instance for a stream or a future, which cannot be retried once it is open.
 
-        Yield the channels of instances as long as there is an alternative. The caller connects each
-        channel, and takes the next one if that fails. ``closed`` must follow in any case.
+        The caller carries out each ``Wait``, and connects each channel until one succeeds. It then
+        calls ``open``. ``closed`` must follow in any case.
         """
-        self.is_timed = self.method.kind == "unary_unary"
-        self._opened = started = self.begin(self.first())
-        while self.has_others and not self.method.channel.is_closed:
-            yield self.method.channel.sub_channel(self.route, started.endpoint).channel
-            if (endpoint := self.another("failed_before_sending")) is None:
+        step, started = self.first(), None
+        while not isinstance(step, Return):
+            if isinstance(step, Wait):
+                yield step
+                step = self.next_step()
+                continue
+            self._opened = started = self.begin(step)
+            if self.rpc.channel.is_closed or self.attempt_options().get("wait_for_ready"):
                 return
-            self.end(started, "failed_before_sending", CONNECT, StatusCode.UNAVAILABLE.name)
-            started.service.note_failed_connection(started.endpoint)
-            self._opened = started = self.begin(endpoint)
+            yield self.rpc.channel.sub_channel(self, step).channel
+            # The state of a channel does not distinguish a refusal from other failures.
+            self._opened, error = None, self.no_instance("The connection failed.")
+            step = self.after_failure(started, error, "failed_before_sending", "refused")
+        if started is None:
+            self.result()
+        else:  # Open the call anyway, because only gRPC's own error has the cause.
+            self._opened, self._has_given_up = self.begin(started.endpoint), True
+
+    @property
+    def connect_wait_s(self) -> float | None:
+        """How long to wait for the channel of a candidate, before the call is opened anyway."""
+        return self.left_s if self.has_others else shorter(self.left_s, _REFUSAL_S)
 
     def open(self, method: str = "__call__") -> Any:
         """Start a stream or a future on the instance that ``candidates`` chose."""
         assert self._opened is not None
-        start = getattr(self.method.at(self.route, self._opened.endpoint), method)
+        start = getattr(self.rpc.at(self, self._opened.endpoint), method)
         call = start(self.request, timeout=self.left_s, **self.options)
-        if not self.is_timed:
+        if not (self.is_timed or self._has_given_up):
             self._opened.service.open_stream(self._opened, None)
         return call
 
@@ -358,10 +362,12 @@ class GrpcCall(BalancedCall[Any]):
         """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
         if (started := self._opened) is None:
             pass
+        elif self._has_given_up and code is StatusCode.UNAVAILABLE:
+            self.forget(started)
         elif code is None:
             self.release(started, "abandoned")
             self.is_unharmed = True
-        elif code is StatusCode.DEADLINE_EXCEEDED and self.method.kind != "unary_unary":
+        elif code is StatusCode.DEADLINE_EXCEEDED and self.rpc.kind != "unary_unary":
             # A deadline is also the usual way to limit a stream that has no end.
             self.end(started, None, error=code.name)
             self.is_unharmed = True
@@ -369,6 +375,6 @@ class GrpcCall(BalancedCall[Any]):
             outcome = self._outcome_of_status(code, details, trailers)
             status = "" if outcome == "success" else code.name
             self.end(started, outcome, status, "" if outcome in FINAL_OUTCOMES else code.name)
-            is_old_stream = not self.is_timed and not is_early((monotonic() - self._began_s) * 1e9)
+            is_old_stream = not self.is_timed and not is_early((monotonic() - self.began_s) * 1e9)
             self.is_unharmed = outcome in FINAL_OUTCOMES or is_old_stream
         self.finish()

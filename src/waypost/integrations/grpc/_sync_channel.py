@@ -12,10 +12,11 @@ from typing import Any, Final, Self
 import grpc
 
 from waypost._balance import TrackedEndpoint
+from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
-from waypost._calls.sync_call import SyncCall, current_side
+from waypost._calls.loops import SyncCall
 from waypost._client.application import never_raises
-from waypost.integrations.grpc._internals import connects, layers_of, observe_calls, replace_inner
+from waypost.integrations.grpc._internals import connects, layers_of, replace_inner
 from waypost.integrations.grpc._sub_channels import (
     POLL_S,
     GrpcCall,
@@ -24,7 +25,6 @@ from waypost.integrations.grpc._sub_channels import (
     Options,
     method_classes,
 )
-from waypost.integrations.grpc._watchdog import watch, watchdog
 
 _OnState = Callable[[grpc.ChannelConnectivity], None]
 _MORE_OPTIONS: Final = ("credentials", "wait_for_ready", "compression")
@@ -131,29 +131,26 @@ class _NoInstanceError(grpc.RpcError):
 class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
     with_call = False
 
-    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
-        start = self.method.at(self.route, endpoint)
-        if side := self.may_hedge and current_side.get():
-            observe_calls(start, watch)
+    def send(self, endpoint: TrackedEndpoint) -> Any:
+        start = self.rpc.at(self, endpoint)
         if self.with_call:
             start = start.with_call
         options = self.options and self.attempt_options()
         try:
-            return start(self.request, None if limit_s == inf else limit_s, **options)
+            return start(self.request, None if self.limit_s == inf else self.limit_s, **options)
         except grpc.RpcError as error:
             self.note_error(error, endpoint)
             raise
-        finally:
-            if side:
-                watchdog.remove(side)
 
     def no_instance(self, why: str) -> Exception:
         return _NoInstanceError(self.code_of_none, why)
 
     def start(self, method: str) -> Any:
         try:
-            for sub_channel in self.candidates():
-                if connects(sub_channel, self.left_s):
+            for step in self.candidates():
+                if isinstance(step, Wait):
+                    self.pause(step)
+                elif connects(step, self.connect_wait_s):
                     break
             call = self.open(method)
         except BaseException as error:
@@ -243,7 +240,7 @@ class _SyncMethod(NamedMethod):
             time.sleep(POLL_S)
             if mark is not None:  # The lane may have appeared or disappeared.
                 call.route = channel.router.find(channel.host, mark=mark) or route
-            call.renew_limit()
+            call.limit_to_time_left()
         return call
 
 

@@ -12,8 +12,9 @@ import grpc
 from grpc.aio import AioRpcError, Metadata
 
 from waypost._balance import TrackedEndpoint
-from waypost._calls.async_call import AsyncCall
+from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
+from waypost._calls.loops import AsyncCall
 from waypost._client.lanes import Mark
 from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
@@ -79,10 +80,10 @@ def channel(
 
 
 class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
-    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
-        timeout = None if limit_s == inf else limit_s
+    async def send(self, endpoint: TrackedEndpoint) -> Any:
+        timeout = None if self.limit_s == inf else self.limit_s
         options = self.options and self.attempt_options()
-        call = self.method.at(self.route, endpoint)(self.request, timeout=timeout, **options)
+        call = self.rpc.at(self, endpoint)(self.request, timeout=timeout, **options)
         try:
             return call, await call
         except AioRpcError as error:
@@ -115,7 +116,7 @@ async def _run(
         await asyncio.sleep(POLL_S)
         if mark is not None:  # The lane may have appeared or disappeared.
             call.route = await router.find_async(host, mark=mark) or route
-        call.renew_limit()
+        call.limit_to_time_left()
     if mark is None:
         return await make(call)
     with mark:
@@ -127,8 +128,10 @@ async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
     real = None
     status: tuple[Any, ...] = ()
     try:
-        for channel in call.candidates():
-            if await _connects(channel, call.left_s):
+        for step in call.candidates():
+            if isinstance(step, Wait):
+                await call.pause(step)
+            elif await _connects(step, call.connect_wait_s):
                 break
         opened.set_result(real := call.open())
         code, details = await real.code(), await real.details()

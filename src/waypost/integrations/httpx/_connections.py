@@ -23,7 +23,6 @@ from waypost._client.host_names import is_ip_address
 from waypost._protocol.call_target import target_of
 from waypost._protocol.destinations import Destination
 from waypost.integrations.httpx._internals import wrap_network_backend
-from waypost.integrations.httpx._waits import Sliced
 from waypost.model import Instance
 
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
@@ -36,8 +35,7 @@ _FOLLOWS_S: Final = 1.0
 httpx does not report which connection failed. After this time, it would have noticed the close.
 """
 _WITHOUT_BACKEND: Final = (
-    "blocking calls are not hedged, a slow name lookup counts as a connect timeout, and mocks see "
-    "the instance's address"
+    "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
 )
 
 
@@ -58,7 +56,7 @@ class InstanceTransport:
     """
 
     def __init__(
-        self, module: Any, transport: Any, instance: Instance, destination: Destination, http2: bool
+        self, module: Any, transport: Any, instance: Instance, destination: Destination
     ) -> None:
         self._transport, self._chunked_class = transport, as_stream_of(module, _ChunkedBody)
         transport.waypost_is_instance = True
@@ -72,9 +70,7 @@ class InstanceTransport:
         is_async = isinstance(transport, module.AsyncBaseTransport)
 
         def wrap(backend: Any, core: Any) -> _RedirectedBackend:
-            if not is_async:
-                backend = Sliced(backend, core, http2)
-            elif self.needs_lookup:
+            if is_async and self.needs_lookup:
                 backend = _ResolvingBackend(backend, core)
             return _RedirectedBackend(backend, host, port)
 

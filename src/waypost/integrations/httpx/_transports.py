@@ -7,7 +7,7 @@ be retried.
 
 import ssl
 import sys
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, cached_property, partial
 from math import inf
@@ -16,28 +16,26 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack, cast
 import msgspec
 
 from waypost._balance import Outcome, TrackedEndpoint
-from waypost._calls.async_call import AsyncCall
 from waypost._calls.balancer import (
     Balancer,
     CallRouter,
     router_of,
 )
-from waypost._calls.call import BalancedCall, shorter
+from waypost._calls.call import BalancedCall, shorter, timeout_of_call
 from waypost._calls.instance_pools import InstancePools
+from waypost._calls.loops import AsyncCall, SyncCall
 from waypost._calls.open_body import OpenBody
 from waypost._calls.open_websocket import OpenWebSocket, is_websocket
 from waypost._calls.request import (
-    CallRequest,
     HeaderItems,
     baggage_in,
     with_baggage,
 )
 from waypost._calls.route import Route
-from waypost._calls.sync_call import SyncCall
 from waypost._calls.tls import as_called, with_scheme
 from waypost._client.lanes import Mark, mark_of
 from waypost._protocol.call_target import TARGET_HEADER
-from waypost._protocol.http_methods import IDEMPOTENT_METHODS, SAFE_METHODS
+from waypost._protocol.http_methods import SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.httpx._connections import (
     InstanceTransport,
@@ -195,9 +193,8 @@ class _AnyTransport:
         make = self._make or getattr(module, f"{self._prefix}HTTPTransport")
         direct = self._options | {"proxy": None}
         self._direct = make(**direct)
-        http2 = options.get("http2", False)
         self._pools = InstancePools[Any](
-            lambda instance, to: InstanceTransport(module, make(**direct), instance, to, http2)
+            lambda instance, to: InstanceTransport(module, make(**direct), instance, to)
         )
         self._state = _TransportState(self._library, self._router, self._pools)
 
@@ -273,34 +270,36 @@ def classify_httpx_error(library: Any, error: Exception) -> Outcome:
     return "failed_after_sending" if isinstance(error, failures) else "client_error"
 
 
+def timeouts_of_attempt(
+    own: Mapping[str, float | None], call: BalancedCall[Any]
+) -> dict[str, float | None]:
+    """Shorten the caller's own timeouts for the current attempt of a call."""
+    timeouts = dict(own)
+    if call.limit_s < inf:
+        timeouts = {phase: shorter(own.get(phase), call.limit_s) for phase in _TIMEOUT_PHASES}
+    timeouts["connect"] = shorter(timeouts.get("connect"), call.connect_s)
+    return timeouts
+
+
 class _HttpxCall(BalancedCall[Any]):
     status_field = "status_code"
-    lookup_s: float | None = None
-    """The time limit for the name lookup of the latest attempt."""
 
     def __init__(self, transport: _TransportState, route: Route, request: Any) -> None:
         self.transport, self.request, self.library = transport, request, transport.library.module
-        router, method = transport.router, request.method
-        self._is_whole = isinstance(request.stream, self.library.ByteStream)
         self.needs_tls = request.url.scheme in TLS_SCHEMES
-        is_idempotent = self._is_whole and (
-            method in IDEMPOTENT_METHODS
-            or router.may_repeat(
-                method,
-                request.url.path,
-                [name.decode("latin-1") for name, _ in request.headers.raw],  # Faster than keys().
-            )
-        )
-        super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
+        self.timeouts: dict[str, float | None] = request.extensions.get("timeout") or {}
+        timeout_s = timeout_of_call(self.timeouts.get("connect"), self.timeouts.get("read"))
+        can_resend = isinstance(request.stream, self.library.ByteStream)
+        super().__init__(transport.router, route, request.method, can_resend, timeout_s)
 
     def headers(self) -> HeaderItems:
         return cast("HeaderItems", self.request.headers.raw)
 
-    def describe(self, headers: dict[str, str]) -> CallRequest:
-        request = self.request
-        path, _, query = request.url.raw_path.decode().partition("?")
-        body = b"".join(request.stream) if self._is_whole else None
-        return CallRequest(request.method, path, query, headers, body)
+    def target(self) -> str:
+        return str(self.request.url.raw_path, "ascii")
+
+    def body(self) -> bytes | None:
+        return b"".join(self.request.stream) if self.can_resend else None
 
     def is_pool_full(self, error: Exception) -> bool:
         return isinstance(error, self.library.PoolTimeout)
@@ -313,9 +312,6 @@ class _HttpxCall(BalancedCall[Any]):
 
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, self.library.TimeoutException)
-
-    def can_resend(self) -> bool:
-        return self._is_whole
 
     def has_open_body(self, response: Any) -> bool:
         return type(response.stream) is not self.library.ByteStream
@@ -331,15 +327,13 @@ class _HttpxCall(BalancedCall[Any]):
         error: Exception = self.library.ConnectError(why, request=self.request)
         return error
 
-    def addressed(self, endpoint: TrackedEndpoint, limit_s: float) -> tuple[Any, Any]:
+    def addressed(self, endpoint: TrackedEndpoint) -> tuple[Any, Any]:
         """Return the instance's connection pool and a copy of the request for that instance."""
         request, service, url = self.request, self.route.service, self.request.url
-        pool = self.transport.pools.of(service, endpoint, url.host, url.port, self.needs_tls)
-        timeout = dict(request.extensions.get("timeout", ()))
-        if limit_s < inf:
-            timeout = {phase: shorter(timeout.get(phase), limit_s) for phase in _TIMEOUT_PHASES}
-        self.lookup_s = timeout.get("connect")
-        timeout["connect"] = shorter(self.lookup_s, self.connect_s)
+        pool = self.transport.pools.of(
+            service, endpoint, url.host, url.port, self.needs_tls, self.settings.server_name
+        )
+        timeout = timeouts_of_attempt(self.timeouts, self)
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
         to = pool.destination
@@ -348,7 +342,7 @@ class _HttpxCall(BalancedCall[Any]):
             parts = {"raw_scheme": scheme, "raw_host": url.raw_host, "port": url.port}
             sent.url = object.__new__(self.transport.library.url_class)
             sent.url.__dict__ = url.__dict__ | parts | pool.url_parts
-        if self.is_read and self._is_whole and not any(request.stream):
+        if self.method in SAFE_METHODS and self.can_resend and not any(request.stream):
             sent.stream = self.transport.library.no_body
         sent.headers = headers = self.library.Headers(request.headers)
         headers[TARGET_HEADER] = pool.target
@@ -368,21 +362,17 @@ class _HttpxCall(BalancedCall[Any]):
                 return bool(value.isdigit()) and int(value) <= READ_AHEAD_BYTES
         return False
 
-    def hand_over(self, pool: InstanceTransport, response: Any, sent: Any) -> Any:
-        """Prepare a response for streaming to the caller, and restore the caller's read timeout."""
-        sent.extensions["timeout"]["read"] = self.request.extensions.get("timeout", {}).get("read")
-        pool.watch(response)
-        return response
-
 
 class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
-    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
-        pool, sent = self.addressed(endpoint, limit_s)
+    def send(self, endpoint: TrackedEndpoint) -> Any:
+        pool, sent = self.addressed(endpoint)
         response = pool.handle_request(sent, endpoint if self.checks_age else None)
+        sent.extensions["timeout"]["read"] = self.timeouts.get("read")  # For the body
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
         if not self.reads_ahead(response):
-            return self.hand_over(pool, response, sent)
+            pool.watch(response)
+            return response
         stream = response.stream
         try:
             response.stream = self.library.ByteStream(b"".join(stream))
@@ -395,15 +385,17 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
 
 
 class _AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
-    async def send(self, endpoint: TrackedEndpoint, limit_s: float) -> Any:
-        pool, sent = self.addressed(endpoint, limit_s)
+    async def send(self, endpoint: TrackedEndpoint) -> Any:
+        pool, sent = self.addressed(endpoint)
         if pool.needs_lookup:
-            lookup_limit_s.set(self.lookup_s)
+            lookup_limit_s.set(shorter(self.timeouts.get("connect"), self.limit_s))
         response = await pool.handle_async_request(sent, endpoint if self.checks_age else None)
+        sent.extensions["timeout"]["read"] = self.timeouts.get("read")  # For the body
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
         if not self.reads_ahead(response):
-            return self.hand_over(pool, response, sent)
+            pool.watch(response)
+            return response
         stream = response.stream
         try:
             response.stream = self.library.ByteStream(b"".join([chunk async for chunk in stream]))
@@ -492,7 +484,7 @@ class AsyncHttpxTransport(_AnyTransport):
             request: The request. Its host may be a service name.
 
         Returns:
-            The response of the winning attempt, or of the last attempt if all failed.
+            The response of the last attempt.
 
         Raises:
             TransportError: The last attempt got no response. This is the library's ``ConnectError``

@@ -73,7 +73,7 @@ class Adapter(HTTPAdapter):
         Args:
             request: The request. Its host may be a service name.
             stream: Whether to leave the response body unread.
-            timeout: The timeout for each attempt, in seconds or as a (connect, read) pair.
+            timeout: The timeout of the call, in seconds or as a (connect, read) pair.
             verify: Whether to verify the server's certificate, or the path of a CA bundle.
             cert: The client certificate.
             proxies: The proxies for hosts that are not services.

@@ -112,14 +112,20 @@ class _RequestsCall(Urllib3Call[requests.Response]):
     ) -> None:
         self._pools, self._request, self._options = pools, request, options
         self._called, self.needs_tls = called, called[2]
-        super().__init__(router, route, request.method or "", target, request.headers, request.body)
+        super().__init__(
+            router,
+            route,
+            request.method or "",
+            target,
+            request.headers,
+            request.body,
+            options["timeout"],
+        )
 
-    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> requests.Response:
-        options: dict[str, Any] = {
-            **self._options,
-            "timeout": self.prepare(endpoint, self._options["timeout"], limit_s),
-        }
-        pool, request = self._pools.of(self.route.service, endpoint, *self._called), self._request
+    def send(self, endpoint: TrackedEndpoint) -> requests.Response:
+        options: dict[str, Any] = {**self._options, "timeout": self.prepare(endpoint)}
+        service, request = self.route.service, self._request
+        pool = self._pools.of(service, endpoint, *self._called, self.settings.server_name)
         if pool.manager.host_header and "Host" not in request.headers:
             request = request.copy()
             request.headers["Host"] = pool.manager.host_header

@@ -22,7 +22,7 @@ class PoolManagerOptions(TypedDict, total=False):
     They have the same meaning as in urllib3, with the following differences for services.
 
     Attributes:
-        timeout: The timeout for each attempt.
+        timeout: The timeout of a call, which its attempts share.
         retries: Repeats a whole balanced call, including its attempts on other instances.
         maxsize: The maximum number of connections to keep for each instance.
         server_hostname: The name to verify certificates against, for all instances.

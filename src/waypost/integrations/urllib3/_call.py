@@ -10,15 +10,14 @@ from urllib3.connection import HTTPConnection
 
 from waypost._balance import Outcome, TrackedEndpoint
 from waypost._calls.balancer import CallRouter
-from waypost._calls.call import shorter
+from waypost._calls.call import shorter, timeout_of_call
+from waypost._calls.loops import SyncCall
 from waypost._calls.open_body import OpenBody
-from waypost._calls.request import CallRequest, HeaderItems, bytes_of
+from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
-from waypost._calls.sync_call import SyncCall
 from waypost._protocol.call_target import target_of
-from waypost._protocol.http_methods import SAFE_METHODS
 from waypost.integrations.urllib3 import _body
-from waypost.integrations.urllib3._connections import attempt, is_unsent, mark_unsent
+from waypost.integrations.urllib3._connections import Attempt, attempt, is_unsent, mark_unsent
 
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
 _R = TypeVar("_R")
@@ -33,21 +32,25 @@ class Urllib3Call(SyncCall[_R]):
         target: str,
         headers: Mapping[str, Any],
         body: object,
+        timeout: Any,
     ) -> None:
-        # A generator or file body can only be read once, so a retry would silently send an empty
-        # body.
-        is_whole = isinstance(body, _WHOLE_BODIES)
-        is_idempotent = is_whole and router.may_repeat(method, target, headers)
-        self._parts = method, target, headers, body
-        super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
+        """Start a call. ``timeout`` is a number, None, a (connect, read) pair or a ``Timeout``."""
+        self._target, self._headers, self._body, self._timeout = target, headers, body, timeout
+        self._total_s, self._connect_s, self._read_s = _parts_of(timeout)
+        timeout_s = self._total_s or timeout_of_call(self._connect_s, self._read_s)
+        super().__init__(router, route, method, isinstance(body, _WHOLE_BODIES), timeout_s)
 
     def headers(self) -> HeaderItems:
-        return self._parts[2].items()
+        return self._headers.items()
 
-    def describe(self, headers: dict[str, str]) -> CallRequest:
-        method, target, _, body = self._parts
-        path, _, query = target.partition("?")
-        return CallRequest(method, path, query, headers, bytes_of(body))
+    def target(self) -> str:
+        return self._target
+
+    def body(self) -> bytes | None:
+        return bytes_of(self._body)
+
+    def is_refusal(self, error: Exception) -> bool:
+        return super().is_refusal(self.cause(error))
 
     def raw(self, response: _R) -> Any:
         """Return the urllib3 response behind the library's response."""
@@ -78,9 +81,6 @@ class Urllib3Call(SyncCall[_R]):
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(self.cause(error), exceptions.ReadTimeoutError)
 
-    def can_resend(self) -> bool:
-        return isinstance(self._parts[3], _WHOLE_BODIES)
-
     def unreachable(self, why: str) -> Exception:
         """Build urllib3's error for a call that reached no instance."""
         error = exceptions.NewConnectionError(HTTPConnection(self.route.service.name), why)
@@ -93,20 +93,25 @@ class Urllib3Call(SyncCall[_R]):
     def follow(self, response: _R, body: OpenBody) -> None:
         _body.follow(self.raw(response), body)
 
-    def prepare(self, endpoint: TrackedEndpoint, given: Any, limit_s: float) -> Any:
-        """Pass an attempt's settings to its connection, and return its timeout.
-
-        ``given`` is a number, None, a (connect, read) pair or a ``Timeout``.
-        """
-        instance = endpoint.record.instance
+    def prepare(self, endpoint: TrackedEndpoint) -> Any:
+        """Pass an attempt's settings to its connection, and return its timeout."""
+        instance, limit_s = endpoint.record.instance, self.limit_s
         target = target_of(instance.service, instance.host, instance.port)
-        attempt.set((id(self), self.connect_s, target, endpoint if self.checks_age else None))
+        checked, body_s = endpoint if self.checks_age else None, self._read_s or self._total_s
+        attempt.set(Attempt(id(self), self.connect_s, target, checked, limit_s < inf, body_s))
         if limit_s == inf:
-            return given
-        total = None
-        if isinstance(given, Timeout):
-            total, given = given.total, given.clone()
-            given.total = None
-            given = Timeout.resolve_default_timeout(given.connect_timeout), given.read_timeout
-        connect, read = given if hasattr(given, "__len__") else (given, given)
-        return Timeout(total, shorter(connect, limit_s), shorter(read, limit_s))
+            return self._timeout
+        connect_s, read_s = shorter(self._connect_s, limit_s), shorter(self._read_s, limit_s)
+        return Timeout(self._total_s, connect_s, read_s)
+
+
+def _parts_of(timeout: Any) -> tuple[float | None, float | None, float | None]:
+    """Return the total, connect and read timeout. urllib3 itself rejects an invalid value."""
+    if timeout is None or type(timeout) in (int, float):
+        return None, timeout, timeout
+    if not isinstance(timeout, Timeout):
+        connect, read = timeout if hasattr(timeout, "__len__") else (timeout, timeout)
+        timeout = Timeout(connect=connect, read=read)
+    resolve, phases = Timeout.resolve_default_timeout, timeout.clone()
+    phases.total = None
+    return resolve(timeout.total), resolve(phases.connect_timeout), phases.read_timeout

@@ -2,8 +2,8 @@
 
 Pools and connections have the host of the caller's URL, which tracers and mocks read. Only the
 socket goes to the instance. In addition, the connect timeout can be shortened without affecting
-uploads, errors before the request are marked, requests name their target, the rules in ``reuse``
-apply, and connections wait in slices for hedging (see ``sync_call``).
+uploads, errors before the request are marked, requests name their target, and the rules in
+``reuse`` apply.
 """
 
 import http.client
@@ -13,30 +13,34 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import urllib3
 from urllib3 import Timeout, connection, connectionpool
 
 from waypost._balance import TrackedEndpoint
 from waypost._calls.call import shorter
 from waypost._calls.reuse import is_too_old, reuse_of
-from waypost._calls.sync_call import (
-    SENT_AT_ONCE_BYTES,
-    current_side,
-    send_all,
-)
 from waypost._protocol.call_target import TARGET_HEADER
 from waypost._protocol.destinations import Destination
-from waypost.integrations._urllib.waits import SlicedResponse
+from waypost.integrations._urllib.responses import begin_response
 from waypost.integrations.urllib3._internals import RedirectedPool, use_pools
 
-attempt: Final = ContextVar[tuple[int, float, str, TrackedEndpoint | None]](
-    "waypost_attempt", default=(0, inf, "", None)
-)
-"""The current call's id, connect limit and target, and its instance if it has ``checks_age``.
 
-The limit includes the TLS handshake. urllib3's connect timeout also applies while the request body
-is sent, so it cannot be shortened.
-"""
+class Attempt(msgspec.Struct, frozen=True):
+    """The settings of an attempt, which urllib3 cannot pass to a connection."""
+
+    call_id: int = 0
+    connect_s: float = inf
+    """The time limit for the connection. urllib3's own also applies while the body is sent."""
+    target: str = ""
+    checked: TrackedEndpoint | None = None
+    """The instance, if the call has ``checks_age``."""
+    is_limited: bool = False
+    """Whether the read timeout may be shorter than ``body_timeout_s``, which is the caller's."""
+    body_timeout_s: float | None = None
+
+
+attempt: Final = ContextVar("waypost_attempt", default=Attempt())  # noqa: B039 (it is frozen)
 _UNSENT: Final = "waypost_unsent_by"
 
 if TYPE_CHECKING:
@@ -65,7 +69,6 @@ def is_unsent(error: object, call_id: int) -> bool:
 
 
 class InstanceConnection(_Base):
-    response_class: type[http.client.HTTPResponse] = SlicedResponse
     address: tuple[str, int]
     _chunked_type: str | None = None
     """The content type of the previous response, if that response was chunked."""
@@ -74,42 +77,34 @@ class InstanceConnection(_Base):
     def connect(self) -> None:
         self._chunked_type = None
         timeout_s = Timeout.resolve_default_timeout(self.timeout)
-        call_id, limit_s, _, _ = attempt.get()
-        self.timeout = shorter(timeout_s, limit_s)
+        self.timeout = shorter(timeout_s, attempt.get().connect_s)
         try:
             super().connect()
         except Exception as error:
-            mark_unsent(error, call_id)
+            mark_unsent(error, attempt.get().call_id)
             raise
         finally:
             self.timeout = timeout_s
         self.sock.settimeout(timeout_s)
 
     def endheaders(self, *arguments: Any, **options: Any) -> None:
-        # The caller's headers are shared with a hedge, and copying them would take longer.
-        http.client.HTTPConnection.putheader(self, TARGET_HEADER, attempt.get()[2])
+        # The caller's headers must not change, and copying them would take longer.
+        http.client.HTTPConnection.putheader(self, TARGET_HEADER, attempt.get().target)
         super().endheaders(*arguments, **options)
 
-    def send(self, data: Any) -> None:
-        if (side := current_side.get()) is None:
-            super().send(data)
-            return
-        if self.sock is None:
-            self.connect()
-        if len(data) > SENT_AT_ONCE_BYTES and hasattr(self.sock, "send"):  # pyOpenSSL has none.
-            send_all(self.sock, data, self.timeout)
-            return
-        if side.is_hedge:  # Don't send a hedge that has lost while it was connecting.
-            side.call.check(is_hedge=True)
-        super().send(data)
-
     def getresponse(self) -> Any:
+        current, response_class = attempt.get(), self.response_class
+        if current.is_limited:
+            limited: Any = partial(begin_response, response_class, current.body_timeout_s)
+            self.response_class = limited
         try:
             response = super().getresponse()
         except ConnectionError:
             if self._chunked_type is not None:
                 reuse_of(*self.address).note_closed()
             raise
+        finally:
+            self.response_class = response_class
         self._responded_s = monotonic()
         self._chunked_type = response.headers.get("content-type", "") if response.chunked else None
         return response
@@ -117,7 +112,7 @@ class InstanceConnection(_Base):
     @property
     def is_connected(self) -> bool:
         """Whether the connection can be reused. The pool checks this before each request."""
-        endpoint = attempt.get()[3]
+        endpoint = attempt.get().checked
         if endpoint and is_too_old(endpoint, self._responded_s, self._is_open):
             return False
         if self._chunked_type is not None and self.sock is not None:

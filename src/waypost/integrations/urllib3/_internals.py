@@ -51,7 +51,7 @@ def use_pools(manager: Any, **by_scheme: Any) -> bool:
             warn_of_missing(
                 urllib3,
                 name,
-                "calls through urllib3 and requests are not hedged, fail if their instance is "
+                "calls through urllib3 and requests fail if their instance is "
                 "unreachable, and show its address to tracers and mocks",
             )
             return False

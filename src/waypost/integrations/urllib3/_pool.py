@@ -79,14 +79,17 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         timeout: object,
         options: dict[str, Any],
     ) -> None:
-        self._pool, self._method, self._url = pool, method, url
+        self._pool, self._options = pool, options
         self.needs_tls = pool.scheme == "https"
-        self._timeout, self._options = timeout, options
-        super().__init__(pool.router, route, method, url, options["headers"], options.get("body"))
+        super().__init__(
+            pool.router, route, method, url, options["headers"], options.get("body"), timeout
+        )
 
-    def send(self, endpoint: TrackedEndpoint, limit_s: float) -> BaseHTTPResponse:
+    def send(self, endpoint: TrackedEndpoint) -> BaseHTTPResponse:
         named, service, options = self._pool, self.route.service, self._options
-        manager = named.instance_pools.of(service, endpoint, named.host, named.port, self.needs_tls)
+        manager = named.instance_pools.of(
+            service, endpoint, named.host, named.port, self.needs_tls, self.settings.server_name
+        )
         to = manager.destination
         pool: HTTPConnectionPool = manager.connection_from_host(
             named.host, named.port, named.scheme
@@ -95,9 +98,9 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
             headers = urllib3.HTTPHeaderDict(options["headers"], Host=manager.host_header)
             options = options.copy()
             options["headers"] = headers
-        timeout = self.prepare(endpoint, self._timeout, limit_s)
+        timeout = self.prepare(endpoint)
         response = pool.urlopen(
-            self._method, self._url, retries=_NO_RETRY, timeout=timeout, **options
+            self.method, self._target, retries=_NO_RETRY, timeout=timeout, **options
         )
         if to.is_renamed and (location := response.headers.get("location")):
             scheme = named.scheme or "http"

@@ -10,7 +10,6 @@ REQUESTS: dict[int, set[str]] = {
     wire.READY: {"resolve orders", "register orders", "operate orders"},
     wire.TRAFFIC: {"resolve orders", "register orders", "operate orders"},
     wire.ATTEMPTS: {"resolve orders", "register orders", "operate orders"},
-    wire.OVERDUE: {"resolve orders", "register orders", "operate orders"},
     wire.CHECKS: {"register orders", "operate orders"},
     wire.DRAIN: {"register orders", "operate orders"},
     wire.VERIFY: {"register orders", "operate orders"},

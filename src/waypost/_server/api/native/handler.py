@@ -30,7 +30,7 @@ from waypost._protocol.identities import sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.readiness import decode_ready
 from waypost._protocol.rollouts import decode_rollout
-from waypost._protocol.traffic import REPORT_BYTES_MAX, Overdue, decode_overdue, decode_report
+from waypost._protocol.traffic import REPORT_BYTES_MAX, decode_report
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.commands import prepare_commands
@@ -47,7 +47,6 @@ from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     PROTOCOL,
     Principal,
-    identity_name,
     identity_namespace,
     not_admitted,
     principal_of,
@@ -58,7 +57,6 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
-from waypost._server.tenants import tenant_of
 from waypost._server.transport import peer_frames
 from waypost.errors import (
     Denied,
@@ -115,7 +113,6 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.LOAD,
     wire.TRAFFIC,
     wire.ATTEMPTS,
-    wire.OVERDUE,
     *_AGENT_REQUESTS,
 )
 """The request kinds whose permission check depends on the name of a service or a machine.
@@ -349,8 +346,6 @@ class RequestHandler:
                 self._traffic(frame_id, body)
             case wire.ATTEMPTS:
                 self._attempts(frame_id, body)
-            case wire.OVERDUE:
-                self._overdue(frame_id, decode_overdue(body))
             case _ if kind in _AGENT_REQUESTS:
                 self._for_agent(kind, frame_id, body)
             case _:
@@ -463,14 +458,6 @@ class RequestHandler:
             )
         report, attempts = decode_attempt_report(body), self._features.attempts
         self._respond_later(frame_id, wire.PIECE, lambda: attempts.accept(report), 4 * len(body))
-
-    def _overdue(self, frame_id: int, overdue: Overdue) -> None:
-        service, principal = validate_service(overdue.service), self._principal
-        validate_instance_id(overdue.id)
-        self._require(wire.OVERDUE, "report the traffic to", service)
-        tenant = tenant_of(identity_name(principal))
-        counts = self._features.overdue.report(tenant, service, overdue.id)
-        self._connection.send(wire.PIECE, frame_id, wire.encode(counts))
 
     def _hello(self, frame_id: int, hello: wire.Hello) -> None:
         if hello.version < 1:

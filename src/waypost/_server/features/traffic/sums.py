@@ -183,7 +183,7 @@ def excess(called: Sums, served: Sums) -> Sums:
     part.served = served.requests
     part.requests = part.unaccounted = served.requests * share
     part.overdue = max(0, served.overdue - called.overdue)
-    # A consumer knows better why it has left a request. For example, a hedge may have won.
+    # A consumer knows better why it has left a request.
     explained = served.statuses.get(CANCELED, 0) * (1 - share)
     part.errors = max(0, served.errors - explained - (called.errors - unreached))
     part.client_errors = max(0, served.client_errors - called.client_errors)

@@ -63,7 +63,6 @@ BODIES: dict[int, object] = {
     wire.LOAD: ("orders", "o-1"),
     wire.TRAFFIC: ("pay", 5_000, {"orders": [("o-1", "", (1, 1))]}),
     wire.ATTEMPTS: {"attempts": [{"service": "orders", "status": 503}]},
-    wire.OVERDUE: ("orders", "o-1"),
     wire.READY: ("orders", "1"),
     wire.CLUSTER: admin_wire.ClusterRequest("status"),
     wire.BACKUP: "default",

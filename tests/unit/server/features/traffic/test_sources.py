@@ -63,7 +63,7 @@ async def samples_of(harness: TrafficHarness, name: str, label: str) -> dict[str
         ({"python": counts(500), "provider": failing(500, canceled=25)}, 100, {}, 0),
         ({"log": counts(500), "provider": failing(500, reset=25)}, 100, {"reset": 150}, 0),
     ],
-    ids=["log", "provider", "both", "unreported", "unreached", "lost hedges", "broken streams"],
+    ids=["log", "provider", "both", "unreported", "unreached", "abandoned", "broken streams"],
 )  # fmt: skip
 async def test_each_call_counts_once(
     reports: dict[TrafficSource, Counts],

@@ -1,0 +1,156 @@
+"""The retry budget, which limits the retries while most instances of a service fail.
+
+A retry helps if some instances fail, and only adds load if all of them do. An instance is *failing*
+if one of its last calls failed or timed out. Failures are *general* if most instances are
+failing, unless the consumer knows a better place for the retry: an instance that has just served a
+call, or a version or zone without failures.
+
+While failures are general, a retry needs a token, and only responses earn tokens. A process has one
+spare token, because it cannot tell one hung instance from a stalled service before it has tried.
+
+Threads use a budget without a lock, because a lost update only makes it slightly less accurate.
+
+Sources: the retry throttling of gRFC A6, and the retry quota of the AWS SDKs.
+"""
+
+from collections.abc import Sequence
+from math import inf
+from operator import attrgetter
+from typing import Final
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.retries import FailureKind
+from waypost.model import InstanceId
+
+_RESPONSES_PER_FAILURE: Final = 10
+"""The number of responses that make up for a failure, and that earn a token.
+
+This is the ratio in gRFC A6's example. It limits retries to a tenth of the successful calls.
+"""
+_RESET_COST: Final = 1 / 16
+"""The tokens that a retry after a reset costs.
+
+Servers and gateways close all idle connections at once, and the requests on those add no load.
+"""
+_MEMORY_S: Final = 60.0
+"""How long a failure counts, and how long the spare token takes to return without any response.
+
+The time covers several calls of a quiet process, which would otherwise retry each of them.
+"""
+_HALF_LIFE_S: Final = 1.0
+"""How quickly earned tokens expire, so that a long healthy period does not pay for a storm."""
+_CURRENT_S: Final = 1.0
+"""How long an observation is current. Errors arrive too quickly to wait for a newer one."""
+_SETTLING_S: Final = 6.0
+"""How long an instance counts as failing after a timeout, even if it responds in time again.
+
+The first instance to work off its queue would otherwise get the retries for all others, and fall
+behind again. At 80% load, the instances can then take turns forever.
+"""
+_FEW: Final = 3
+"""The most failing instances that are not a general failure, however large the service is.
+
+A quiet process would need minutes to see half of a large service fail.
+"""
+_DOMAINS: Final = (attrgetter("instance.version"), attrgetter("instance.zone"))
+"""The properties of instances that often fail together."""
+
+
+class _History(msgspec.Struct):
+    """The times of an instance's latest response, timeout and other failure."""
+
+    served_s: float = -inf
+    timeout_s: float = -inf
+    error_s: float = -inf
+    responses_owed: int = 0
+    """The number of responses that the instance needs to make up for its latest error."""
+
+    def is_stalled(self, now_s: float) -> bool:
+        has_no_response = self.timeout_s > max(self.served_s, now_s - _MEMORY_S)
+        return has_no_response or self.timeout_s > now_s - _SETTLING_S
+
+    def has_errors(self, now_s: float) -> bool:
+        return self.responses_owed > 0 and self.error_s > now_s - _MEMORY_S
+
+
+class RetryBudget:
+    """The limit on one process's retries to one service. Times are in seconds."""
+
+    def __init__(self, now_s: float) -> None:
+        self._tokens, self._aged_s = 1.0, now_s
+        self._histories = WeakKeyDictionary[TrackedEndpoint, _History]()
+        self._retried: TrackedEndpoint | None = None
+        """The target of the latest retry, whose response returns the spare token."""
+
+    def _history_of(self, endpoint: TrackedEndpoint) -> _History:
+        return self._histories.get(endpoint) or self._histories.setdefault(endpoint, _History())
+
+    def note_response(self, endpoint: TrackedEndpoint, now_s: float) -> None:
+        """Record a success or a client error."""
+        if now_s > self._aged_s + _HALF_LIFE_S:
+            self._age(now_s)
+        history = self._history_of(endpoint)
+        history.served_s = now_s
+        history.responses_owed -= 1
+        self._tokens += 1 / _RESPONSES_PER_FAILURE
+        if endpoint is self._retried:
+            self._tokens, self._retried = max(self._tokens, 1), None
+
+    def note_failure(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
+        """Record the failure of a request that has reached its instance."""
+        history = self._history_of(endpoint)
+        if kind in ("timeout", "attempt_timeout"):
+            history.timeout_s = now_s
+        else:
+            history.responses_owed, history.error_s = _RESPONSES_PER_FAILURE, now_s
+        if endpoint is self._retried:
+            self._retried = None
+
+    def to_avoid(
+        self, endpoints: Sequence[TrackedEndpoint], kind: FailureKind, began_s: float, now_s: float
+    ) -> frozenset[InstanceId] | None:
+        """Decide whether a call may be retried. If the retry is sent, call ``note_retry``.
+
+        Args:
+            endpoints: The instances that the call can reach.
+            kind: The kind of the failure, which ``note_failure`` has recorded.
+            began_s: The time at which the failed attempt began.
+            now_s: The current time.
+
+        Returns:
+            The instances that the retry should avoid, or None if it must not be sent.
+        """
+        known = [(each, history) for each in endpoints if (history := self._histories.get(each))]
+        failing = {each for each, history in known if history.is_stalled(now_s)}
+        if kind != "attempt_timeout":  # A path that always fails must not keep slow calls in place.
+            failing.update(each for each, history in known if history.has_errors(now_s))
+            began_s = min(began_s, now_s - _CURRENT_S)
+        if len(failing) <= min(len(endpoints) / 2, _FEW):
+            return frozenset(each.id for each in failing)
+        working = {each for each, history in known if history.served_s > began_s} - failing
+        for domain_of in _DOMAINS:
+            affected = set(map(domain_of, failing))
+            working.update(each for each in endpoints if domain_of(each) not in affected)
+        if working:
+            return frozenset(each.id for each in endpoints if each not in working)
+        self._age(now_s)
+        return frozenset(each.id for each in failing) if self._tokens >= _cost(kind) else None
+
+    def note_retry(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
+        """Record a retry. It uses a token even if it needed none, as it may be the first probe."""
+        self._age(now_s)
+        self._tokens, self._retried = max(self._tokens - _cost(kind), 0), endpoint
+
+    def _age(self, now_s: float) -> None:
+        elapsed_s, self._aged_s = max(now_s - self._aged_s, 0), now_s
+        if self._tokens > 1:
+            self._tokens = 1 + (self._tokens - 1) * 0.5 ** (elapsed_s / _HALF_LIFE_S)
+        else:
+            self._tokens = min(self._tokens + elapsed_s / _MEMORY_S, 1)
+
+
+def _cost(kind: FailureKind) -> float:
+    return _RESET_COST if kind == "reset" else 1

@@ -1,0 +1,112 @@
+"""Collects the facts for ``retries.decide``, and finds the instance for a retry.
+
+Only a call whose first attempt has failed, or has found no instance, needs this module.
+"""
+
+from time import monotonic
+from typing import Final
+
+from waypost._balance import AffinityKey, TrackedEndpoint
+from waypost._balance.retries import (
+    NO_OTHER_INSTANCE,
+    UNSENT_KINDS,
+    CallState,
+    Failure,
+    Retry,
+    Return,
+    ServiceState,
+    Wait,
+    decide,
+)
+from waypost._calls.route import Route
+from waypost._client.service import StartedCall
+from waypost.errors import NoInstance
+from waypost.model import InstanceId
+
+Step = TrackedEndpoint | Wait | Return
+"""The instance for the next attempt, or another decision."""
+_NONE: Final = frozenset[InstanceId]()
+
+
+class Failover:
+    """The failed attempts and the waits of one call."""
+
+    def __init__(self, route: Route, state: CallState, key: AffinityKey | None) -> None:
+        self._route, self.state, self._key = route, state, key
+        self._tried_ports: dict[TrackedEndpoint, int] = {}
+        """The attempts since the latest wait. An instance with a new port counts as untried."""
+        self._sent: StartedCall | None = None
+        """The latest attempt, if it has reached its instance, so that a retry needs the budget."""
+        self._has_paid = False
+        """Whether the budget has allowed a retry after a status, which covers further errors."""
+        self._wait_began_s: float | None = None
+
+    def add(self, started: StartedCall, failure: Failure) -> None:
+        """Record a failed attempt."""
+        self.state.failures.append(failure)
+        self._tried_ports[started.endpoint] = started.instance.port
+        self._sent = None if failure.kind in UNSENT_KINDS else started
+        if self._sent is not None:
+            self._route.budget.note_failure(started.endpoint, failure.kind, monotonic())
+
+    def next_step(self, without_tls: frozenset[InstanceId]) -> Step:
+        """Decide how the call continues. The instances in ``without_tls`` are a last resort."""
+        route, now_s = self._route, monotonic()
+        serving = route.service.pool.serving
+        untried = [each for each in serving if self._tried_ports.get(each) != each.instance.port]
+        failing = self._to_avoid(untried, now_s)
+        service = ServiceState(
+            instance_ids=[each.id for each in serving],
+            has_untried=bool(untried),
+            has_budget=failing is not None,
+            emptied_s=route.service.pool.emptied_ns / 1e9,
+            first_wait_s=route.first_wait_s,
+        )
+        decision = decide(self.state, service, now_s)
+        if isinstance(decision, Retry):
+            tried = {each.id for each in self._tried_ports} - {each.id for each in untried}
+            return self._retry(decision, tried, without_tls | (failing or _NONE), now_s)
+        if isinstance(decision, Wait):
+            self._note_wait(decision, now_s)
+        return decision
+
+    def _to_avoid(
+        self, untried: list[TrackedEndpoint], now_s: float
+    ) -> frozenset[InstanceId] | None:
+        """Return the instances that a retry should avoid, or None if the budget forbids it."""
+        if self._sent is None or not self.state.is_idempotent:
+            return _NONE
+        route, kind = self._route, self.state.failures[-1].kind
+        # While a healthy instance is untried, the suspect ones say nothing about the retry.
+        suspects = {each.id for each in untried if each.record.suspect}
+        reserves = suspects if len(suspects) < len(untried) else _NONE
+        endpoints = [each for each in route.service.pool.serving if each.id not in reserves]
+        failing = route.budget.to_avoid(endpoints, kind, self._sent.began_ns / 1e9, now_s)
+        if failing is None:
+            return _NONE if self._has_paid and kind != "attempt_timeout" else None
+        return failing | reserves
+
+    def _retry(
+        self, retry: Retry, tried: set[InstanceId], avoided: frozenset[InstanceId], now_s: float
+    ) -> Step:
+        pool, failures = self._route.service.pool, self.state.failures
+        endpoint = pool.find(failures[-1].instance_id) if retry.is_same_instance else None
+        try:
+            endpoint = endpoint or pool.pick_except(tried, self._key, avoided=avoided)
+        except NoInstance:  # The instance has left since the decision.
+            return NO_OTHER_INSTANCE
+        if self._sent is not None:
+            self._has_paid |= failures[-1].kind == "status"
+            self._route.budget.note_retry(endpoint, failures[-1].kind, now_s)
+        return endpoint
+
+    def _note_wait(self, wait: Wait, now_s: float) -> None:
+        state, route = self.state, self._route
+        if wait.subject == "registry":
+            state.is_view_current = True
+        elif wait.subject == "instance":
+            self._wait_began_s = self._wait_began_s or now_s
+            # The sum grows even if an application's test has stopped the clock.
+            state.waited_s = max(state.waited_s, now_s - self._wait_began_s) + wait.seconds
+            route.first_wait_s = min(route.first_wait_s, now_s)
+            self._tried_ports.clear()

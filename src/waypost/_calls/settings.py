@@ -1,0 +1,60 @@
+"""Combines the arguments of a ``Balancer``, the settings of a service and the defaults."""
+
+import re
+from collections.abc import Mapping
+from fnmatch import translate
+from math import inf
+from typing import Any, Final, Literal
+
+from waypost._calls.request import KeyFunction
+from waypost._protocol.call_settings import (
+    DEFAULT_MAX_ATTEMPTS,
+    DEFAULT_POLICY,
+    DEFAULT_WAIT_MS,
+    CallSettings,
+)
+
+_DEFAULTS: Final = CallSettings(
+    policy=DEFAULT_POLICY, max_attempts=DEFAULT_MAX_ATTEMPTS, wait_ms=DEFAULT_WAIT_MS
+)
+
+
+class Settings:
+    """The settings in effect for the calls of one balancer to one service.
+
+    Attributes:
+        values: The value of each setting, under the name and in the unit of ``Balancer``.
+        sources: The origin of each value.
+    """
+
+    def __init__(self, arguments: Mapping[str, Any], declared: CallSettings) -> None:
+        of_service = {k: v for k, v in _as_arguments(declared).items() if v not in (None, ())}
+        if "policy" in arguments:  # The service's key belongs to the service's policy.
+            of_service.pop("key", None)
+        self.values = values = {**_as_arguments(_DEFAULTS), **of_service, **arguments}
+        self.sources: dict[str, Literal["balancer", "service", "default"]] = {
+            name: "balancer"
+            if name in arguments
+            else "service"
+            if name in of_service
+            else "default"
+            for name in values
+        }
+        self.key: str | KeyFunction | None = values["key"]
+        self.max_attempts: int = values["max_attempts"]
+        self.attempt_timeout_s: float = values["attempt_timeout"] or inf
+        self.deadline_s: float = values["deadline"] or inf
+        self.first_limit_s = min(self.attempt_timeout_s, self.deadline_s)
+        self.wait_s: float = values["wait"]
+        globs = values["idempotent"]
+        self.idempotent = re.compile("|".join(map(translate, globs))) if globs else None
+        self.server_name: str = values["server_name"] or ""
+
+
+def _as_arguments(settings: CallSettings) -> dict[str, Any]:
+    arguments = dict[str, Any]()
+    for field in settings.__struct_fields__:
+        value = getattr(settings, field)
+        is_duration = field.endswith("_ms") and value is not None
+        arguments[field.removesuffix("_ms")] = value / 1000 if is_duration else value
+    return arguments
