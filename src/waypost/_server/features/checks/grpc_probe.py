@@ -119,7 +119,8 @@ class GrpcResponseReader:
                     return self._read(self._message[5 : 5 + size])
         if kind in (_DATA, _HEADERS) and flags & _END_STREAM:
             return self._failure(
-                "The server has no health service or does not recognize the service name."
+                "The call ended without a result. The server has rejected it, has no health "
+                "service or does not recognize the service name."
             )
         return None
 

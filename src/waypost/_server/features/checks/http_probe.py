@@ -113,6 +113,11 @@ class HttpResponseReader:
         self._location = self._session = ""
         self._has_head = self._is_complete = False
 
+    @property
+    def has_error_status(self) -> bool:
+        """Whether the headers have arrived, with a status of 400 or more."""
+        return self._has_head and self._code >= 400
+
     def feed(self, data: bytes) -> ProbeResult | None:
         """Parse more response bytes. Return the probe result, or None if more data is needed."""
         while data:
@@ -139,8 +144,10 @@ class HttpResponseReader:
 
     def end(self) -> ProbeResult:
         """Return the result after the target has closed the connection."""
-        if not self._has_head:
+        if not self._received:
             return self._failure("The connection was closed without a response.")
+        if not self._has_head:
+            return self._failure("The connection was closed before the end of the headers.")
         return self._found()
 
     def on_status(self, reason: bytes) -> None:

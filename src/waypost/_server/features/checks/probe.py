@@ -7,14 +7,16 @@ hangs or floods the connection therefore cannot delay the probes of other target
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 import msgspec
 
+from waypost._client.host_names import address_family
 from waypost._protocol.health_checks import Check
-from waypost._protocol.host_port import split_host_port
+from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.os_errors import failure_reason
 from waypost._server.features.checks import grpc_probe, http_probe
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -47,6 +49,14 @@ class _Responder(msgspec.Struct):
     address: str = ""
     has_connected: bool = False
     """Whether any request of the probe has established its connection."""
+    stage: str = ""
+    """The step that the latest request has reached, for the output of a failure."""
+    redirect: str = ""
+    """A note for the output if the latest request followed a redirect."""
+    reader: ResponseReader | None = None
+
+    def describe(self, check: Check, failure: str) -> str:
+        return f"{_head(check)}{self.redirect}: {failure} while {self.stage}."
 
 
 class Probes:
@@ -70,9 +80,12 @@ class Probes:
         try:
             return await self._follow(check, timeout_s, responder)
         except TimeoutError:
+            reader = responder.reader
+            if isinstance(reader, http_probe.HttpResponseReader) and reader.has_error_status:
+                return reader.end()  # The target has failed, even though its body is late.
             # Do not reword "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
             # matches that phrase.
-            output = f"{_head(check)}: timed out after {timeout_s:g} s."
+            output = responder.describe(check, f"timed out after {timeout_s:g} s")
             is_silent = not responder.has_connected
             return ProbeResult(
                 "critical", output, is_slow=True, is_unreachable=True, is_silent=is_silent
@@ -84,10 +97,10 @@ class Probes:
         except (OSError, ValueError) as error:
             return ProbeResult(
                 "critical",
-                f"{_head(check)}: {_describe_error(error)}",
+                responder.describe(check, _describe_error(error)),
                 is_refused=isinstance(error, ConnectionRefusedError),
                 is_unreachable=True,
-                is_silent=not (responder.has_connected or isinstance(error, ssl.SSLError)),
+                is_silent=not responder.has_connected,
             )
 
     async def _run(self, check: Check) -> ProbeResult:
@@ -104,25 +117,33 @@ class Probes:
         loop = asyncio.get_running_loop()
         next_check = check
         for _ in range(REDIRECTS_MAX + 1):
-            await self._dialer.load_names(where(next_check)[0], check.registered_from)
+            responder.stage, responder.reader = "looking up the host", None
+            host, _, is_tls = where(next_check)
+            await self._dialer.load_names(host, check.registered_from)
+            # The time to load the certificates must not count against the target.
+            context = await self._contexts.of(next_check) if is_tls else None
             ends_s = loop.time() + left_s
             async with asyncio.timeout_at(ends_s):
-                found = await self._probe(next_check, responder)
+                found = await self._probe(next_check, context, responder)
             left_s = ends_s - loop.time()
             if found.elsewhere is None:
                 return found
             next_check = found.elsewhere
+            if next_check.target != check.target:
+                # Omit the path and the query, which may differ in every redirect.
+                responder.redirect = f" (redirected to {join_host_port(*where(next_check)[:2])})"
         return ProbeResult(
             "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times."
         )
 
-    async def _probe(self, check: Check, responder: _Responder) -> ProbeResult:
+    async def _probe(
+        self, check: Check, context: ssl.SSLContext | None, responder: _Responder
+    ) -> ProbeResult:
         """Send one request. ``responder`` is the previous server, and is set to the new one."""
-        host, port, is_tls = where(check)
-        context = await self._contexts.of(check) if is_tls else None
+        host, port, _ = where(check)
 
         async def talk(address: str) -> ProbeResult:
-            responder.host, responder.address = host, address
+            responder.host, responder.address, responder.stage = host, address, "connecting"
             server_name = check.tls_server_name or host
             return await _exchange(check, address, port, server_name, context, responder)
 
@@ -160,17 +181,20 @@ class TlsContexts:
 class _ProbeConnection(asyncio.Protocol):
     """Sends a request and feeds the response to a reader until the result is known."""
 
-    def __init__(self, request: bytes, reader: ResponseReader | None) -> None:
+    def __init__(self, request: bytes, responder: _Responder) -> None:
         self._request = request
-        self._reader = reader
+        self._responder = responder
+        self._reader = responder.reader
         self.found: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._responder.stage = "waiting for a response"
         if self._request:
             transport.write(self._request)  # type: ignore[attr-defined]
 
     def data_received(self, data: bytes) -> None:
         if self._reader is not None and not self.found.done():
+            self._responder.stage = "reading the response"
             found = self._reader.feed(data)
             if found is not None:
                 self.found.set_result(found)
@@ -200,17 +224,23 @@ async def _exchange(
         request, reader = http_probe.request_of(check), http_probe.HttpResponseReader(check)
     elif check.kind == "grpc":
         request, reader = grpc_probe.request_of(check), grpc_probe.GrpcResponseReader(check)
-    connection = _ProbeConnection(request, reader)
+    responder.reader = reader
+    connection = _ProbeConnection(request, responder)
     transport: asyncio.Transport | None = None
+    # Connect separately, because a busy server accepts a connection but delays the handshake.
+    sock = await _connect(address, port)
+    responder.has_connected = True
+    if context is not None:
+        responder.stage = "negotiating TLS"
     try:
         transport, _ = await asyncio.get_running_loop().create_connection(
             lambda: connection,
-            address,
-            port,
+            sock=sock,
             ssl=context,
             server_hostname=server_name if context is not None else None,
+            # The default of 60 s would end a longer probe with another error than a timeout.
+            ssl_handshake_timeout=2 * check.probe_timeout_ms / 1000 if context else None,
         )
-        responder.has_connected = True
         if reader is None:
             return ProbeResult("passing", f"TCP connect {check.target}: Success")
         return await connection.found
@@ -220,6 +250,17 @@ async def _exchange(
         if connection.found.done():
             with contextlib.suppress(BaseException):
                 connection.found.exception()
+
+
+async def _connect(address: str, port: int) -> socket.socket:
+    sock = socket.socket(address_family(address))
+    try:
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, (address, port))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 def where(check: Check) -> tuple[str, int, bool]:
@@ -246,4 +287,6 @@ def _head(check: Check) -> str:
 def _describe_error(error: Exception) -> str:
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return failure_reason(error)
+    if isinstance(error, ConnectionResetError):  # The event loop raises it without a message.
+        return "connection closed"
     return str(error)[:500] or type(error).__name__

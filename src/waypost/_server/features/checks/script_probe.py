@@ -93,6 +93,8 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
     if code is None:
         text = f"{name} timed out after {timeout_s:g} s.\n{output.text}"
         return ProbeResult("critical", text, True)
+    if code < 0:
+        return ProbeResult("critical", f"{name} was killed by signal {-code}.\n{output.text}")
     return ProbeResult(
         _STATUSES.get(code, "critical"), output.text or f"{name} exited with code {code}."
     )

@@ -21,7 +21,7 @@ from tests.support.tcp import Handler, reset_on_close
 from waypost._client.host_names import HostNames
 from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check, validate_check
 from waypost._server.features.checks import grpc_probe, http_probe
-from waypost._server.features.checks.probe import Probes
+from waypost._server.features.checks.probe import Probes, TlsContexts
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost._server.transport.dialer import Dialer
@@ -71,6 +71,44 @@ async def test_only_a_probe_without_a_connection_is_silent() -> None:
 
     assert (refused.is_unreachable, refused.is_silent) == (True, True)
     assert (reset.status, reset.is_silent) == ("critical", False)
+
+
+def stalls(status: str) -> Handler:
+    return responds_with(f"HTTP/1.1 {status}\r\nContent-Length: 9\r\n\r\n".encode(), keep_open=True)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("handler", "scheme", "output"),
+    [
+        (hangs, "http", "timed out after 90 s while waiting for a response."),
+        (hangs, "https", "timed out after 90 s while negotiating TLS."),
+        (stalls("200 OK"), "http", "timed out after 90 s while reading the response."),
+        (stalls("503 Down"), "http", "503 Down"),
+        (responds_with(b"HTTP/1.1 200 OK\r\n"), "http", "closed before the end of the headers."),
+        (
+            ok(status="302 Found\r\nLocation: http://127.0.0.1:9/"),
+            "http",
+            "(redirected to 127.0.0.1:9): connection refused while connecting.",
+        ),
+    ],
+)
+async def test_output_names_the_step_that_failed(
+    handler: Handler, scheme: str, output: str
+) -> None:
+    result = await run_probe(handler, timeout_ms=90_000, target=scheme + "://127.0.0.1:{}/")
+
+    assert output in result.output
+    assert (result.is_slow, result.is_silent) == ("timed out" in output, False)
+
+
+@pytest.mark.virtual_time
+async def test_loading_certificates_is_no_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TlsContexts, "of", lambda *_: asyncio.sleep(2))
+
+    result = await run_probe(ok(), timeout_ms=1_000, target="https://127.0.0.1:{}/")
+
+    assert result.status == "passing"
 
 
 def redirects(server: Target, **responses: str) -> Handler:
