@@ -60,7 +60,7 @@ from waypost._client.service import LiveService
 from waypost._protocol.baggage import BAGGAGE_HEADER, with_lane
 from waypost._protocol.call_target import TARGET_HEADER, target_of
 from waypost._protocol.concealed import conceal
-from waypost._protocol.destinations import full_host_of
+from waypost._protocol.destinations import destination_of, full_host_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.schemes import declares_tls
@@ -854,8 +854,10 @@ class ServiceConsumer:
 
 def url_of(instance: Instance) -> str:
     """Build the base URL of an instance. The scheme defaults to http, unless TLS is declared."""
-    scheme = instance.meta.get(SCHEME) or ("https" if declares_tls(instance) else "http")
-    port = "" if PORTS.get(scheme) == instance.port else f":{instance.port}"
+    to = destination_of(instance, "")
+    declared = instance.meta.get(SCHEME) if to.port == instance.port else None
+    scheme = declared or ("https" if to.uses_tls else "http")
+    port = "" if PORTS.get(scheme) == to.port else f":{to.port}"
     return f"{scheme}://{url_host(instance.host)}{port}{instance.meta.get(PATH, '')}"
 
 

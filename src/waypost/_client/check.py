@@ -149,11 +149,12 @@ def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
 def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> CheckDefinition:
     """Complete a relative target, so that a probe addresses the instance as a call does."""
     target, headers, called = check.target, check.headers, host_of(instance.service)
-    if target.startswith(":"):  # The registration does not say whether another port uses TLS.
+    # The registration does not say whether another port uses TLS. TCP has no named port.
+    if target.startswith(":") or check.kind == "tcp":
         instance = replace(instance, meta={}, ports={})
     wanted: WantedPort = "grpc" if check.kind == "grpc" else None
     to = destination_of(instance, called, wanted)
-    uses_tls |= to.uses_tls and check.kind != "tcp"
+    uses_tls |= to.uses_tls
     if uses_tls and called:
         to = destination_of(instance, full_host_of(instance.service), wanted, needs_tls=True)
     if not target.startswith(":"):

@@ -1,6 +1,7 @@
 """Decide where a call or a health check connects, and by which name it addresses the instance.
 
-The port is the one that the caller asks for if the instance has it, and otherwise the main port.
+The port is the one that the caller asks for if the instance has it. Otherwise, it is the port
+that is named after the call's protocol, or else the main port.
 
 TLS verifies the name that the caller used, because a server must not choose the name that proves
 its identity (RFC 9525, section 6.1.1). ``Host`` is that name too, except that a plaintext request
@@ -13,12 +14,12 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._protocol.schemes import SCHEMES, TLS_SCHEMES, declares_tls
+from waypost._protocol.schemes import SCHEMES, TLS_SCHEMES, declares_tls, scheme_of
 from waypost.model import Instance, dotted_name, split_lane
 
 _DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
 WantedPort = int | Literal["grpc"] | None
-"""The port in a URL, "grpc" for the port named ``grpcs`` or ``grpc``, or None for the main port."""
+"""The port in a URL, "grpc" for the port named ``grpcs`` or ``grpc``, or None for the HTTP port."""
 
 
 class Destination(msgspec.Struct, frozen=True, gc=False):
@@ -51,7 +52,7 @@ def destination_of(
 ) -> Destination:
     """Return the destination of a request whose URL has the host ``called``."""
     is_default = wanted == (443 if needs_tls else 80)  # Some libraries drop this port from a URL.
-    port, has_tls = _port_of(instance, None if is_default else wanted)
+    port, has_tls = _port_of(instance, None if is_default else wanted, needs_tls)
     host, called = instance.host, called.removesuffix(".")
     name = host.lower().removesuffix(".")
     is_ip_address = ":" in host or host.replace(".", "").isdigit()
@@ -64,16 +65,35 @@ def destination_of(
     return Destination(host, port, False, name, authority, True)
 
 
-def _port_of(instance: Instance, wanted: WantedPort) -> tuple[int, bool]:
+def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[int, bool]:
     """Return a port and whether it declares TLS, by its name or else like the main port."""
     ports = instance.ports
-    port = ports.get("grpcs", ports.get("grpc")) if isinstance(wanted, str) else wanted
-    if port is None or port == instance.port or port not in ports.values():
+    if isinstance(wanted, str):
+        port = ports.get("grpcs", ports.get("grpc"))
+    elif wanted == instance.port or wanted in ports.values():
+        port = wanted
+    else:
+        port = _http_port_of(instance, needs_tls)
+    if port is None or port == instance.port:
         return instance.port, declares_tls(instance)
     for name in ("secure", *SCHEMES):
         if ports.get(name) == port:
             return port, name == "secure" or name in TLS_SCHEMES
     return port, declares_tls(instance)
+
+
+def _http_port_of(instance: Instance, needs_tls: bool) -> int | None:
+    """Return the named port for an HTTP call, or None for the main port."""
+    scheme, ports = scheme_of(instance), instance.ports
+    if scheme in ("https", "wss"):
+        return None
+    with_tls = ports.get("https", ports.get("secure"))
+    if needs_tls or scheme in TLS_SCHEMES:
+        return with_tls  # The port "http" would be a downgrade.
+    if scheme in ("http", "h2c", "ws"):
+        return None
+    # A main port without a scheme usually serves HTTP, and needs no certificate to be trusted.
+    return ports.get("http", with_tls if scheme else None)
 
 
 def host_of(service: str) -> str:

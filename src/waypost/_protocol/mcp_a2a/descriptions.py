@@ -17,12 +17,12 @@ from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
+from waypost._protocol.destinations import destination_of
 from waypost._protocol.health_checks import Check, protocol_of, validate_checks
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.mcp_a2a import agent_card, mcp_messages, server_json
 from waypost._protocol.mcp_a2a.keys import FIRST_KEYS, Description
 from waypost._protocol.mcp_a2a.packing import compact_json, pack, unpack
-from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid
 from waypost.model import Instance
 
@@ -219,8 +219,8 @@ def _expanded_url(remote: _Remote) -> str:
 
 def origin_of_instance(instance: Instance) -> str:
     """Return the scheme, host and port of an instance as a URL."""
-    scheme = "https" if declares_tls(instance) else "http"
-    return f"{scheme}://{join_host_port(instance.host, instance.port)}"
+    to = destination_of(instance, "")
+    return f"{'https' if to.uses_tls else 'http'}://{join_host_port(to.host, to.port)}"
 
 
 def public_base_url_of(instance: Instance) -> str:
@@ -333,7 +333,7 @@ def with_protocol_checks(
     public_base_url_of(instance)  # This call raises an error if the URL is invalid.
     # Skip TLS verification, because the certificate is issued for the service name while the check
     # connects to an address. The check sends no secrets.
-    tls = declares_tls(instance)
+    tls = destination_of(instance, "").uses_tls
     origin = origin_of_instance(instance)
     given = {name for each in checks or () for name in (each.id, protocol_of(each))}
     for call in (_mcp_check(instance), _a2a_check(instance)):

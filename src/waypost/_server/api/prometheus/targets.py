@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.destinations import destination_of
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.schemes import scheme_of
 from waypost._server.registry.namespaces import short_name
@@ -22,7 +23,7 @@ from waypost.model import Instance, Record
 METRICS_PORT: Final = "metrics"
 """The name of the port that Prometheus should scrape.
 
-If an instance has no port with this name, its main port is used.
+If an instance has no port with this name, the port for HTTP calls is used.
 """
 
 _NOT_IN_LABELS = re.compile(r"[^a-zA-Z0-9_]")
@@ -67,7 +68,7 @@ def group_of(record: Record, namespace: str = "") -> Group:
 
 def address_of(instance: Instance) -> str:
     """Return the host and port that Prometheus should scrape."""
-    port = instance.ports.get(METRICS_PORT, instance.port)
+    port = instance.ports.get(METRICS_PORT) or destination_of(instance, "").port
     return join_host_port(instance.host, port)
 
 

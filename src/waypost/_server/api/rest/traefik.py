@@ -20,10 +20,11 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.baggage import BAGGAGE_HEADER
+from waypost._protocol.destinations import destination_of
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.lane_patterns import pattern_of
 from waypost._protocol.routing import RoutingRule
-from waypost._protocol.schemes import declares_tls, scheme_of
+from waypost._protocol.schemes import scheme_of
 from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.rest.call import Call
@@ -112,8 +113,7 @@ async def _weights_by_url(rows: list[Row], rule: RoutingRule | None) -> dict[str
 
 
 def _url_of(instance: Instance) -> str:
-    if declares_tls(instance):
-        scheme = "https"
-    else:
-        scheme = "h2c" if scheme_of(instance) in ("grpc", "h2c") else "http"
-    return f"{scheme}://{join_host_port(instance.host, instance.port).replace('%', '%25')}"
+    to = destination_of(instance, "")
+    is_http2 = to.port == instance.port and scheme_of(instance) in ("grpc", "h2c")
+    scheme = "https" if to.uses_tls else "h2c" if is_http2 else "http"
+    return f"{scheme}://{join_host_port(to.host, to.port).replace('%', '%25')}"

@@ -27,6 +27,7 @@ from waypost._protocol.destinations import destination_of
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.offers import Candidate, candidate_of
 from waypost._protocol.routing import RoutingRule
+from waypost._protocol.schemes import declares_tls
 from waypost._server.api.xds.names import sub_zone_of
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps
@@ -99,11 +100,15 @@ def _endpoint_of(
     instance: Instance, host: str, weight: int, taken: set[tuple[str, int]]
 ) -> XdsEndpoint:
     """Return an instance's endpoint. ``taken`` collects the addresses, which must be unique."""
-    main, for_grpc = destination_of(instance, ""), None
-    if instance.ports and (host, (to := destination_of(instance, "", "grpc")).port) not in taken:
-        taken.add((host, to.port))
-        for_grpc = XdsEndpoint(host, to.port, weight, to.uses_tls)
-    return XdsEndpoint(host, main.port, weight, main.uses_tls, for_grpc)
+    main = XdsEndpoint(host, instance.port, weight, declares_tls(instance))
+    if not instance.ports:
+        return main
+    http, grpc = (
+        main if (host, to.port) in taken else XdsEndpoint(host, to.port, weight, to.uses_tls)
+        for to in (destination_of(instance, ""), destination_of(instance, "", "grpc"))
+    )
+    taken.update(((host, http.port), (host, grpc.port)))
+    return http if http == grpc else msgspec.structs.replace(http, for_grpc=grpc)
 
 
 def _by_address(

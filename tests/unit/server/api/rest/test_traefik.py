@@ -46,6 +46,12 @@ async def test_urls_have_the_declared_scheme_and_are_unique(server: LocalServer)
     }
 
 
+async def test_url_has_the_port_named_http(server: LocalServer) -> None:
+    await server.register("orders", "a", host="127.1.0.1", ports={"grpc": 8000, "http": 81})
+
+    assert await percentages(server) == {"http://127.1.0.1:81": 100}
+
+
 async def test_service_without_instances_is_defined(server: LocalServer) -> None:
     assert await percentages(server, "/api/v1/traefik?service=team/a&service=ORDERS") == {}
 

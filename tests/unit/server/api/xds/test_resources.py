@@ -64,6 +64,16 @@ def test_grpc_calls_get_the_named_port_once(variant: str, port: int) -> None:
     assert ports == [port, 81]
 
 
+@pytest.mark.parametrize(("variant", "port"), [("", 90), (":h2", 80), (":grpc", 80)])
+def test_http_calls_get_the_named_port_once(variant: str, port: int) -> None:
+    records = [record("a", ports={"http": 90}), record("b", port=81, ports={"http": 90})]
+
+    (locality,) = read(EDS, f"orders{variant}", records=records).endpoints
+
+    ports = [each.endpoint.address.socket_address.port_value for each in locality.lb_endpoints]
+    assert ports == [port, 81]
+
+
 def test_listener_has_routes_and_the_router_filter() -> None:
     listener = read(LDS, "orders.service.team-a.ns:80", "team-a/orders")
     manager = http_connection_manager_pb2.HttpConnectionManager()
