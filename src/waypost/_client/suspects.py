@@ -5,6 +5,9 @@ Its address may then pass to another program, so it stays dropped until the prov
 even if it is the last instance. The suspects in use are also tested, because a consumer that makes
 few calls would miss the time in which the address has no owner.
 
+An instance whose check has timed out is neither tested nor dropped. Its check still watches the
+address, and the tests would fill the backlog of a busy server until connections fail.
+
 The instances that a blank or restored registry has lost count as suspects while they are in use.
 """
 
@@ -84,7 +87,8 @@ class Suspects:
         """Keep calling instances that are missing only because the registry has lost its data."""
         for record in lost:
             if not record.site:
-                silence = record.silence or Silence("session", heard_ms, 0)
+                silence = record.silence if _may_be_gone(record) else None
+                silence = silence or Silence("session", heard_ms, 0)
                 self.lost[_target(record)] = replace(record, suspect=True, silence=silence)
                 self._lost_until_s = asyncio.get_running_loop().time() + LOST_S
 
@@ -106,7 +110,7 @@ class Suspects:
         for target, failed_ms in list(self._failed_ms.items()):
             if (record := records.get(target)) is None:
                 del self._failed_ms[target]
-            elif record.suspect and _heard_ms(record) <= failed_ms + MARGIN_MS:
+            elif _may_be_gone(record) and _heard_ms(record) <= failed_ms + MARGIN_MS:
                 self.dropped[target] = max(self._failed_ms.pop(target), _heard_ms(record))
                 name = record.instance.service
                 log.warning("Instance %s/%s was dropped because %s.", name, target[0], WHY_DROPPED)
@@ -145,7 +149,8 @@ class Suspects:
             self._tests[target] = start_task("suspect test", test)
 
     async def _test(self, target: Target, record: Record) -> None:
-        if record.instance.port != NO_PORT and await _fails(record.instance, self._names):
+        is_tested = _may_be_gone(record) and record.instance.port != NO_PORT
+        if is_tested and await _fails(record.instance, self._names):
             self.note_failure(record)
         await asyncio.sleep(PROBE_S)
         self._end_test(target)
@@ -164,6 +169,10 @@ class Suspects:
 
 def _target(record: Record) -> Target:
     return record.instance.id, record.instance.host, record.instance.port
+
+
+def _may_be_gone(record: Record) -> bool:
+    return record.suspect and not (record.silence and record.silence.source == "timeout")
 
 
 def _heard_ms(record: Record) -> int:

@@ -212,7 +212,12 @@ class CheckState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision
     """The revision at which the check last changed."""
     is_silent: bool = False
-    """Whether the check is critical only because no renewal or no connection has arrived."""
+    """Whether the check is critical only because no renewal, connection or response has arrived."""
+    has_timed_out: bool = False
+    """Whether the check has passed before, and is critical only because its probes time out.
+
+    Such a check is silent while the service has no healthy instance of an unrejected version.
+    """
 
 
 class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):

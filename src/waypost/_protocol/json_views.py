@@ -14,6 +14,7 @@ SILENCE_TEXTS: Final = {
     "session": "connection lost or lease expired",
     "ttl": "TTL check expired",
     "check": "agent silent or check cannot connect",
+    "timeout": "check timed out",
     "restore": "restored from a backup",
 }
 """A description of each ``Silence.source`` for people."""
@@ -65,7 +66,7 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     role: Role | msgspec.UnsetType = msgspec.UNSET
     """Only in a watch: whether the instance gets calls, would if others failed, or cannot."""
     silence: str | msgspec.UnsetType = msgspec.UNSET
-    """Only if suspect: the cause, which is ``session``, ``ttl``, ``check`` or ``restore``."""
+    """Only if suspect: the cause (``session``, ``ttl``, ``check``, ``timeout`` or ``restore``)."""
     heard_ms: int | msgspec.UnsetType = msgspec.UNSET
     """Only if suspect: the time at which the silence began, as Unix time in milliseconds."""
 

@@ -119,7 +119,7 @@ An instance is "removed" on request, "crashed" if its provider has reported a cr
 "lost". "maintenance_down" is a maintenance that Eureka clients see as DOWN. The values for Nacos
 and Eureka preserve states of those APIs that ``Health`` does not distinguish.
 """
-SilenceSource = Literal["session", "ttl", "check", "restore"]
+SilenceSource = Literal["session", "ttl", "check", "timeout", "restore"]
 """The detector that has made an instance suspect. See ``Silence``."""
 Role = Literal["serving", "spare", "down"]
 """Whether an instance gets calls ("serving"), would if others failed ("spare"), or cannot."""
@@ -231,8 +231,9 @@ class Silence(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         source: "session" if its connection is lost or its lease has ended, "ttl" if its TTL check
-            has expired, "check" if its agent is silent or a probe cannot reach it, and "restore" if
-            it comes from a backup.
+            has expired, "check" if its agent is silent or a probe cannot reach it, "timeout" if its
+            check times out while no other instance is healthy, and "restore" if it comes from a
+            backup.
         heard_ms: The cluster time at which the instance was last heard, in milliseconds.
         lease_ms: The time within which the registry expects to hear from it, in milliseconds.
     """
@@ -244,7 +245,7 @@ class Silence(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def is_of_checks(self) -> bool:
         """Whether only the instance's health checks are silent."""
-        return self.source in ("ttl", "check")
+        return self.source in ("ttl", "check", "timeout")
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -127,6 +127,20 @@ async def test_second_reset_in_a_row_drops_a_suspect(harness: Harness, skew_s: i
         assert not harness.orders.instances
 
 
+async def test_busy_suspect_is_neither_tested_nor_dropped(harness: Harness) -> None:
+    connections: list[None] = []
+    silence = Silence("timeout", int(time.time() * 1000), 10_000)
+    async with await asyncio.start_server(
+        lambda _, writer: connections.append(writer.close()), "127.0.0.1", 8080
+    ):
+        await harness.publish(replace(HEARD, suspect=True, silence=silence))
+        await harness.fail(ConnectionRefusedError)
+        await asyncio.sleep(TESTED_S)
+
+    assert harness.orders.instances
+    assert not connections
+
+
 async def test_single_resets_keep_a_suspect(harness: Harness) -> None:
     async with open_port():
         await harness.publish(silent())

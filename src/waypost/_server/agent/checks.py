@@ -29,7 +29,14 @@ from waypost._protocol.health_checks import (
 )
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
-from waypost._server.features.checks.schedule import SOON_S, appears_in_s, judge, next_s, second_s
+from waypost._server.features.checks.schedule import (
+    SOON_S,
+    appears_in_s,
+    is_other_failure,
+    judge,
+    next_s,
+    second_s,
+)
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
@@ -86,7 +93,7 @@ class LocalChecks:
     def has_unsent_failures(self) -> bool:
         """Whether a check has failed, and the catalog has another status."""
         return any(
-            each.result[0] != "passing" and (each.is_unsure or each.result[0] != each.stored.status)
+            each.result[0] != "passing" and each.may_differ
             for each in self._running.values()
             if each.result is not None
         )
@@ -99,9 +106,7 @@ class LocalChecks:
         failed = [
             each
             for each in self._running.values()
-            if each.result is not None
-            and each.result[0] == "critical"
-            and (each.is_unsure or each.stored.status != "critical")
+            if each.result is not None and each.result[0] == "critical" and each.may_differ
         ]
         failed = in_turns(sorted(failed, key=lambda _: random()), lambda each: each.account)
         return [check_hash(each.stored) for each in failed[:FAILED_MAX]]
@@ -109,10 +114,10 @@ class LocalChecks:
     def results(self) -> list[ReportCheck]:
         """Return one batch of the results that the catalog may lack, for the caller to send."""
         unsent = [
-            (each.account, ReportCheck(*key, *each.result))
+            (each.account, ReportCheck(*key, *each.result, has_timed_out=each.has_timed_out))
             for key, each in self._running.items()
             if each.result is not None
-            and (each.is_unsure or each.listed != (each.stored.status, each.stored.output))
+            and (each.may_differ or each.listed != (each.stored.status, each.stored.output))
         ]
         batch, size = list[ReportCheck](), 0
         for _, result in in_turns(unsent, lambda each: each[0], lambda each: _size_of(each[1])):
@@ -128,11 +133,20 @@ class LocalChecks:
             if running := self._running.get(_key_of(each)):
                 running.is_unsure = False
                 output = abbreviated(each.output)
-                running.stored = structs.replace(running.stored, status=each.status, output=output)
+                running.stored = structs.replace(
+                    running.stored,
+                    status=each.status,
+                    output=output,
+                    has_timed_out=each.has_timed_out,
+                )
 
 
 def _key_of(result: ReportCheck) -> CheckKey:
     return result.service, result.id, result.node, result.check_id
+
+
+def _output_of(found: ProbeResult) -> str:
+    return cut_output(found.output + _RUNS_ON_AGENT * found.is_forbidden)
 
 
 def _size_of(result: ReportCheck) -> int:
@@ -156,12 +170,24 @@ class _RunningCheck:
         """The status and output to report, or None before the first result."""
         self.listed: tuple[CheckStatus, str] | None = None
         """The result as a listing would show it."""
+        self.has_timed_out = stored.has_timed_out
+        """See ``CheckState``. The catalog may miss a failure between a success and a timeout."""
         self.is_unsure = False
         """True if a result was sent, and it is unknown whether the registry has stored it."""
         self._probes = probes
         self._slots = slots
         self._on_change = on_change
         self.task = asyncio.get_running_loop().create_task(self._run())
+
+    @property
+    def status(self) -> CheckStatus:
+        return self.stored.status if self.result is None else self.result[0]
+
+    @property
+    def may_differ(self) -> bool:
+        """Whether the catalog may have another status, or a timeout that has become a failure."""
+        has_failed = self.stored.has_timed_out and not self.has_timed_out
+        return self.is_unsure or self.status != self.stored.status or has_failed
 
     async def _run(self) -> None:
         ACCOUNT.set(self.account)
@@ -173,7 +199,7 @@ class _RunningCheck:
         while True:
             began_s, delay_s = clock(), next_s(check, random())
             found = await self._probe()
-            status = self.stored.status if self.result is None else self.result[0]
+            status = self.status
             skipped_s = min(skipped_s, began_s) if found.is_busy else math.inf
             if found.is_busy:
                 delay_s = min(delay_s, COUNTED_S + random())
@@ -186,7 +212,7 @@ class _RunningCheck:
                 delay_s = appears_in_s(check, appears_by_s - clock())
             else:
                 has_changed, streak = judge(check, status, found.status, streak)
-                if has_changed or is_first:
+                if has_changed or is_first or self._has_new_cause(found):
                     is_first, streak = False, 0
                     self._publish(found)
                 elif abs(streak) == 1:
@@ -216,8 +242,13 @@ class _RunningCheck:
         finally:
             loop.call_at(until_s, self._slots.release, self.account)
 
+    def _has_new_cause(self, found: ProbeResult) -> bool:
+        if self.result is None or not self.status == found.status == "critical":
+            return False
+        return is_other_failure(self.stored.check, self.result[1], _output_of(found))
+
     def _publish(self, found: ProbeResult) -> None:
-        output = found.output + _RUNS_ON_AGENT * found.is_forbidden
-        self.result = found.status, cut_output(output)
+        self.has_timed_out = found.is_slow and (self.has_timed_out or self.status != "critical")
+        self.result = found.status, _output_of(found)
         self.listed = found.status, abbreviated(self.result[1])
         self._on_change()

@@ -75,6 +75,7 @@ from waypost._server.catalog import (
     overrides,
     restores,
     routing,
+    timeouts,
     transactions,
     trust,
     trust_rules,
@@ -123,6 +124,8 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     run_part = MethodType(_run_part, catalog)
     had_lanes = bool(catalog.services.lanes)
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
+    if catalog.checks.timed_out:
+        timeouts.review(catalog)
     if had_lanes or catalog.services.lanes:
         lanes.announce_changed_lanes(catalog)
     if catalog.crashes:

@@ -80,7 +80,12 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
     if command.status:
         since_ms = state.since_ms if state.status == command.status else now_ms
         state = replace(
-            state, status=command.status, output=output, since_ms=since_ms, is_silent=False
+            state,
+            status=command.status,
+            output=output,
+            since_ms=since_ms,
+            is_silent=False,
+            has_timed_out=False,
         )
     if state != before:
         _set_state(catalog, command.node, record, states, state)
@@ -114,12 +119,7 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     if before is None:
         return _unknown_check(command)
     catalog.checks.reported_at(catalog.revision)[_key(command, command.check_id)] = False
-    output = cut_output(command.output)
-    # Silence does not excuse an earlier failure.
-    may_be_silent = command.status == "critical" and (
-        before.is_silent or before.status != "critical"
-    )
-    state = replace(before, output=output, is_silent=command.is_silent and may_be_silent)
+    state = replace(_with_cause(before, command), output=cut_output(command.output))
     if before.status != command.status:
         state = replace(state, status=command.status, since_ms=catalog.now_ms)
         if state.is_silent and is_agent_session(state):
@@ -257,6 +257,20 @@ def _owner(
         return None
     key = command.service, command.id
     return catalog.find(*key) or not_registered(catalog.services, *key)
+
+
+def _with_cause(before: CheckState, report: ReportCheck) -> CheckState:
+    """Record whether a result is a silence, a timeout or neither."""
+    is_critical = report.status == "critical"
+    # This includes a timeout without a connection, because a busy server's backlog fills up.
+    if is_critical and report.has_timed_out and before.has_timed_out:
+        return before
+    # Silence does not excuse an earlier failure.
+    if not is_critical or (before.status == "critical" and not before.is_silent):
+        return replace(before, is_silent=False, has_timed_out=False)
+    # A machine's check does not wait for a worker. For the others, ``timeouts`` decides next.
+    has_timed_out = report.has_timed_out and not (report.is_silent or report.node)
+    return replace(before, is_silent=report.is_silent or has_timed_out, has_timed_out=has_timed_out)
 
 
 def _undo_evictions(catalog: Catalog, session: CheckState) -> None:

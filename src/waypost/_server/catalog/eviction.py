@@ -2,8 +2,9 @@
 
 Detectors only report. An instance is *silent*, which the APIs show as suspect, from the moment at
 which its connection breaks, its lease or TTL check expires, its agent's session expires, a probe
-cannot reach it, or a backup restores it. It is *heard* again as soon as that ends. A silent
-instance gets calls only if no heard one can replace it (see ``_protocol.offers``).
+cannot reach it or times out (see ``timeouts``), or a backup restores it. It is *heard* again as
+soon as that ends. A silent instance gets calls only if no heard one can replace it (see
+``_protocol.offers``).
 
 A provider that falls silent may only have lost its route to the registry. The table does not guess
 the cause. It keeps an instance while its service cannot do without it, and counts no other service.

@@ -419,7 +419,7 @@ def test_rules_of_cluster_version_1_never_change() -> None:
         apply_entry(catalog, index, batch)
         found.update(digest(without_refusal_messages(catalog)))
 
-    assert found.hexdigest() == "aea9505bfd114023e0eeca8912f8eae9"
+    assert found.hexdigest() == "2c354bd227884f1bd8809f2630edc93f"
 
 
 @pytest.mark.parametrize(

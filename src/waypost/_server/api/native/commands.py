@@ -135,7 +135,8 @@ def _check_command(command: CheckCommand, checks_from: ChecksFrom) -> CheckComma
         (check,) = checks_from((command.check,))
         command = replace(command, check=check)
     if isinstance(command, ReportCheck):
-        command = replace(command, is_silent=False)  # Only a node can observe a silence.
+        # Only the registry can observe a silence or a timeout.
+        command = replace(command, is_silent=False, has_timed_out=False)
     if isinstance(command, PutNode | DropNode) or not command.service:
         return command
     return _with_canonical_service(command)

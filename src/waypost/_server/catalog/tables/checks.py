@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, agent_session, worst
 from waypost._server.catalog.overlay import overlay
 from waypost._server.indexes import discard_from
-from waypost.model import Health, InstanceKey, Revision, ServiceName, Silence
+from waypost.model import Health, InstanceId, InstanceKey, Revision, ServiceName, Silence
 
 States = tuple[CheckState, ...]
 """All checks of one instance or node, sorted by check id."""
@@ -54,6 +54,7 @@ class CheckTable:
         "nodes",
         "revision",
         "revisions",
+        "timed_out",
         "versions",
     )
 
@@ -65,6 +66,8 @@ class CheckTable:
         self.revisions: dict[ServiceName, Revision] = {}
         """For each service, the revision of the latest change to its checks or nodes."""
         self.count = 0
+        self.timed_out: dict[ServiceName, dict[InstanceId, bool]] = {}
+        """A derived index of the instances that have a check with ``has_timed_out``."""
         self.changed: dict[InstanceKey | NodeName, None] | None = None
         """The instances and nodes whose checks have changed, or None if tracking is disabled.
 
@@ -115,6 +118,7 @@ class CheckTable:
         copy = CheckTable()
         copy.instances, copy.nodes = overlay(self.instances), overlay(self.nodes)
         copy.revisions, copy._owners = overlay(self.revisions), overlay(self._owners, overlay)
+        copy.timed_out = overlay(self.timed_out, overlay)
         copy.revision, copy.count = self.revision, self.count
         return copy
 
@@ -154,6 +158,8 @@ class CheckTable:
                 if is_ttl and (session := agent_session(self.of_node(checked.node))):
                     # The provider could not renew before its agent returned.
                     heard_ms = max(heard_ms, session.since_ms)
+                if state.has_timed_out:
+                    return Silence("timeout", heard_ms, lease_ms)
                 return Silence("ttl" if is_ttl else "check", heard_ms, lease_ms)
         return None
 
@@ -165,12 +171,15 @@ class CheckTable:
         if before is not None:
             self.versions.pop(before.node, None)
             self.count -= len(before.checks)
+            discard_from(self.timed_out, *key)
             for place in _places(before):
                 discard_from(self._owners, place, key)
         if checked is not None:
             self.versions.pop(checked.node, None)
             self.instances[key] = checked
             self.count += len(checked.checks)
+            if any(state.has_timed_out for state in checked.checks):
+                self.timed_out.setdefault(key[0], {})[key[1]] = True
             for place in _places(checked):
                 self._owners.setdefault(place, {})[key] = True
         elif before is not None:

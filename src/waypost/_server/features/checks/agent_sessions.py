@@ -261,7 +261,7 @@ class AgentOperations:
         commands: list[Command] = [
             ReportCheck(each.service, each.id, each.node, each.check.id, "critical", output)
             for each in states
-            if each.status != "critical" or not each.output
+            if each.status != "critical" or each.has_timed_out or not each.output
         ]
         for start in range(0, len(commands), ITEMS_MAX):
             await self._write_results(commands[start : start + ITEMS_MAX])

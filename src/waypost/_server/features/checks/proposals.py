@@ -49,13 +49,8 @@ class Proposals:
 
     def report(self, entry: RosterEntry, result: ProbeResult) -> None:
         """Propose a new status and output for a check."""
-        service, instance_id, node, check_id = entry.key
-        self.offer(
-            entry,
-            ReportCheck(
-                service, instance_id, node, check_id, result.status, result.output, result.is_silent
-            ),
-        )
+        status, output = result.status, result.output
+        self.offer(entry, ReportCheck(*entry.key, status, output, result.is_silent, result.is_slow))
 
     def offer(self, entry: RosterEntry, *commands: Command) -> None:
         """Propose commands for a check, unless the node is overloaded or has no quorum."""

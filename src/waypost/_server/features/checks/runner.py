@@ -9,7 +9,8 @@ probe is slow to complete, a second probe starts in parallel. A failure therefor
 failed probes, but is still detected within the interval plus the timeout. A new target has a grace
 period of one interval. In a cluster, another member runs the second probe (see ``peer_probes``).
 
-A probe without a connection reports a silence, about which ``catalog.eviction`` decides.
+A probe without a connection reports a silence, about which ``catalog.eviction`` decides. For other
+timeouts, see ``catalog.timeouts``. A critical check is written again when its cause changes.
 
 A check that was registered through an agent is probed by that agent. Its node only verifies that
 the agent exists, and deregisters the instance if the check stays critical.
@@ -63,6 +64,7 @@ from waypost._server.features.checks.reaping import Reaper
 from waypost._server.features.checks.roster import Roster, RosterEntry
 from waypost._server.features.checks.schedule import (
     appears_in_s,
+    is_other_failure,
     judge,
     needs_second,
     next_s,
@@ -480,8 +482,8 @@ class CheckRunner:
         is_other, entry.streak = judge(check, state.status, result.status, entry.streak)
         if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
             is_first = is_other = False  # Only one member has failed to reach the target so far.
-        has_failed = state.is_silent and result.status == "critical" and not result.is_silent
-        if is_first or is_other or has_failed or (is_sure and result.status != state.status):
+        is_other |= _has_new_cause(state, result)
+        if is_first or is_other or (is_sure and result.status != state.status):
             self._proposals.report(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
             # The result differs from the current status. Probe again soon to confirm the result,
@@ -555,3 +557,14 @@ class CheckRunner:
     def _renew_own_ttl(self, key: CheckKey) -> bool:
         entry = self._roster.entries.get(key)
         return entry is not None and entry.is_mine and self._ttls.renew(entry)
+
+
+def _has_new_cause(state: CheckState, result: ProbeResult) -> bool:
+    """Return True if a check stays critical, but its stored state no longer says why."""
+    if not state.status == result.status == "critical":
+        return False
+    if state.has_timed_out:
+        has_ended = not result.is_slow
+    else:
+        has_ended = state.is_silent and not result.is_silent
+    return has_ended or is_other_failure(state.check, state.output, result.output)

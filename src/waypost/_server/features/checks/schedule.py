@@ -13,9 +13,17 @@ failures are ignored.
 These functions are pure. The caller passes in times and random numbers.
 """
 
+import re
 from typing import Final
 
-from waypost._protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
+from waypost._protocol.health_checks import (
+    DIALLED_KINDS,
+    SEVERITIES,
+    Check,
+    CheckState,
+    CheckStatus,
+    cut_output,
+)
 
 SECOND_SHARE: Final = 20
 """The ratio of a check's interval to the delay before a confirmation probe.
@@ -41,6 +49,8 @@ LATEST: Final = 0.99
 The bound is below 1, so that a probe still starts within the interval if its timer fires slightly
 late.
 """
+_QUOTED: Final = re.compile(r" (?:Location|Output): .*", re.DOTALL)
+"""The part of an output that quotes the target, and may differ in every response."""
 
 
 def second_s(check: Check) -> float:
@@ -77,6 +87,15 @@ def needs_second(state: CheckState, streak: int, *, is_shared: bool = False) -> 
     if state.check.kind == "script":
         return False
     return is_known_well and streak >= 0 and (is_shared or state.check.down_after > 1)
+
+
+def is_other_failure(check: Check, known: str, found: str) -> bool:
+    """Return True if the outputs of two failed probes name different causes.
+
+    The outputs of a script are never compared, because they may differ in every run.
+    """
+    known, found = (_QUOTED.sub("", cut_output(output)) for output in (known, found))
+    return check.kind in DIALLED_KINDS and known != found
 
 
 def judge(check: Check, known: CheckStatus, found: CheckStatus, streak: int) -> tuple[bool, int]:

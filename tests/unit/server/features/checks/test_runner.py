@@ -234,6 +234,7 @@ async def test_slow_targets_of_one_tenant_delay_no_other_tenant(harness: RunnerH
 
 async def test_hang_is_detected_within_interval_plus_timeout(harness: RunnerHarness) -> None:
     target = await harness.passing_target(interval_ms=2_000, timeout_ms=1_500)
+    await harness.registry.register(Instance("orders", "healthy", "127.0.0.1", 2), ttl_ms=0)
 
     target.delay_s = HANG_S
 

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 from waypost._protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
 from waypost._server.features.checks.schedule import (
     appears_in_s,
+    is_other_failure,
     judge,
     needs_second,
     next_s,
@@ -114,3 +115,10 @@ def test_status_changes_exactly_at_its_threshold(
     for at in range(longest - 1, len(output)):  # A long enough streak always changes the status.
         if len(set(results[at + 1 - longest : at + 1])) == 1:
             assert output[at] == results[at]
+
+
+def test_changing_body_is_the_same_failure() -> None:
+    check = Check("c", kind="http")
+
+    assert not is_other_failure(check, "503 Output: at\n1", "503 Output: at\n2")
+    assert is_other_failure(check, "503 Output: at", "404 Output: at")

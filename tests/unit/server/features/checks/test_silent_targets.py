@@ -1,4 +1,4 @@
-"""Probes that cannot connect make their instances silent.
+"""Probes that cannot connect or that time out make their instances silent.
 
 The tests run on virtual time with the default interval, and replace only the TCP connection.
 """
@@ -10,10 +10,12 @@ from typing import Any
 
 import pytest
 
+from tests.support.routing import rejecting_rule
 from waypost._protocol.commands import OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.health_checks import Check
 from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
+from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.checks import probe
 from waypost._server.features.checks.probe_result import ProbeResult
@@ -76,6 +78,11 @@ class Targets:
     def usable(self) -> list[str]:
         return sorted(each.instance.id for each in serving(self.node.catalog.records("web"), None))
 
+    def states(self) -> list[str]:
+        """Return the source of each instance's silence, or else its health."""
+        records = self.node.catalog.records("web")
+        return [each.silence.source if each.silence else each.health for each in records]
+
     def track(self, measure: Callable[[], int]) -> list[int]:
         """Return a list that receives a measurement after every log entry."""
         values: list[int] = []
@@ -121,18 +128,17 @@ async def test_service_stays_usable_without_a_route(
     assert len(targets.node.catalog.services.silent) == 3
 
 
-@pytest.mark.parametrize("fault", ["reject", "hang"])
-async def test_single_instance_with_many_checks_fails_on_time(targets: Targets, fault: str) -> None:
+async def test_single_instance_with_many_checks_fails_on_time(targets: Targets) -> None:
     await targets.add("1", checks=3)
 
-    await targets.fail(fault, "1")
+    await targets.fail("reject", "1")
 
     assert targets.usable() == []
 
 
 @pytest.mark.parametrize(
     ("fault", "host"),
-    [("hang", "192.0.2.1"), ("error", "192.0.2.1"), ("reject", "192.0.2.1"), ("drop", "127.0.0.1")],
+    [("error", "192.0.2.1"), ("reject", "192.0.2.1")],
 )
 async def test_failures_with_a_route_are_no_silence(
     targets: Targets, fault: str, host: str
@@ -213,3 +219,106 @@ async def test_lock_session_of_a_kept_instance_ends_on_time(targets: Targets) ->
     await targets.fail("drop", *ALL)
 
     assert targets.node.catalog.lock_sessions.find("lock") is None
+
+
+@pytest.mark.parametrize("names", [["1"], ALL])
+@pytest.mark.parametrize(("fault", "host"), [("hang", "192.0.2.1"), ("drop", "127.0.0.1")])
+async def test_busy_service_stays_usable(
+    targets: Targets, names: list[str], fault: str, host: str
+) -> None:
+    await targets.add(*names, host=host, checks=2)
+    counts = targets.track(lambda: len(targets.usable()))
+
+    await targets.fail(fault, *names, seconds=3 * DETECTION_S)
+    assert targets.states() == ["timeout"] * len(names)
+
+    await targets.fail("", *names)
+    assert targets.states() == ["passing"] * len(names)
+    assert min(counts) > 0
+    assert not targets.node.catalog.checks.timed_out
+
+
+async def test_timeout_is_a_failure_only_beside_a_healthy_instance(targets: Targets) -> None:
+    await targets.add("1", "2")
+    await targets.fail("hang", "1", seconds=3 * DETECTION_S)
+    assert targets.states() == ["critical", "passing"]
+
+    await targets.fail("hang", "2")
+    assert targets.states() == ["timeout", "timeout"]
+
+    await targets.fail("", "2")
+    assert targets.states() == ["critical", "passing"]
+
+    await targets.registry.deregister("web", "2")
+    assert targets.states() == ["timeout"]
+
+
+async def test_rejected_version_replaces_no_busy_instance(targets: Targets) -> None:
+    await targets.add("1", version="old")
+    await targets.add("2", version="new")
+    await targets.fail("hang", "1")
+    assert targets.states() == ["critical", "passing"]
+
+    revision = targets.node.catalog.rule_of("web").revision
+    await targets.registry.write([SetRouting("web", rejecting_rule("new"), revision)])
+
+    assert targets.states() == ["timeout", "passing"]
+
+
+@pytest.mark.parametrize("faults", ["error hang", "hang error", "hang reject", "hang error hang"])
+async def test_timeout_excuses_no_failure(targets: Targets, faults: str) -> None:
+    await targets.add("1")
+
+    for fault in faults.split():
+        await targets.fail(fault, "1")
+
+    (state,) = targets.node.catalog.checks.own(("web", "1"))
+    assert targets.states() == ["critical"]
+    assert ("timed out" in state.output) == faults.endswith("hang")
+
+
+async def test_check_that_never_passed_fails_by_timeout(targets: Targets) -> None:
+    targets.faults["1"] = "hang"
+    await targets.add("1")
+
+    await asyncio.sleep(2 * DETECTION_S)
+
+    assert targets.states() == ["critical"]
+
+
+async def test_full_backlog_continues_a_timeout(targets: Targets) -> None:
+    await targets.add("1")
+    await targets.fail("hang", "1")
+
+    await targets.fail("drop", "1")
+
+    assert targets.states() == ["timeout"]
+
+
+async def test_evicted_instance_stays_critical_while_it_times_out(targets: Targets) -> None:
+    await targets.add("2")
+    await targets.fail("hang", "2")
+    await targets.registry.register(Instance("other", "2", "192.0.2.1", 2), ttl_ms=0)
+    await asyncio.sleep(1)  # The table evicts an instance whose address is reused.
+
+    await targets.add("3")
+    await targets.registry.deregister("web", "3")
+
+    assert targets.states() == ["critical"]
+
+
+async def test_repeated_timeout_is_not_written(targets: Targets) -> None:
+    await targets.add("1")
+    await targets.fail("hang", "1")
+    writes = targets.track(lambda: 1)
+
+    await asyncio.sleep(2 * DETECTION_S)
+
+    assert not writes
+
+
+async def test_snapshot_keeps_the_timeouts(targets: Targets) -> None:
+    await targets.add("1", "2")
+    await targets.fail("hang", "1")
+
+    assert load(dump(targets.node.catalog)).checks.timed_out == {"web": {"1": True}}

@@ -19,6 +19,7 @@ export function reasonOf({ silence, heard_ms, why }) {
     session: t("connection lost or lease expired", "连接断开或租约过期"),
     ttl: t("TTL check expired", "TTL 检查已过期"),
     check: t("agent silent or check cannot connect", "agent 失联或检查无法连接"),
+    timeout: t("check timed out", "检查超时"),
     restore: t("restored from a backup", "从备份恢复"),
   }[silence];
   const since = timeText(heard_ms);
