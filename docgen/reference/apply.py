@@ -7,7 +7,7 @@ from msgspec import inspect as types
 
 from docgen.reference.markdown import code, prose, table
 from waypost._cli.apply.files import value_text
-from waypost._cli.apply.tables import TABLES, ConfigurationFile, RolloutTable, ServiceTable
+from waypost._cli.apply.tables import INNER_TABLES, TABLES, ConfigurationFile, ServiceTable
 from waypost._protocol.durations import DURATION_PATTERN
 from waypost.model._limits import ENTRIES_MAX, REQUEST_BYTES_MAX
 
@@ -41,7 +41,8 @@ def page() -> Iterator[str]:
     for kind, cls in TABLES.items():
         yield from _section(f"{kind}.NAME", cls)
         if cls is ServiceTable:
-            yield from _section(f"{kind}.NAME.rollout", RolloutTable)
+            for key, inner in INNER_TABLES.items():
+                yield from _section(f"{kind}.NAME.{key}", inner)
 
 
 def _section(title: str, cls: type) -> Iterator[str]:

@@ -4,6 +4,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.commands import Apply
 from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
 from waypost._protocol.identities import Grants, validate_grants
@@ -64,9 +65,24 @@ def _plans(**fixed: Any) -> Any:
     )
 
 
+def _calls() -> Any:
+    return _struct(
+        CallSettings,
+        {"max_attempts": st.integers(1, 10)},
+        policy=st.just("random"),
+        attempt_timeout_ms=st.integers(1, 3_600_000),
+        deadline_ms=st.integers(1, 3_600_000),
+        wait_ms=st.integers(0, 60_000),
+        idempotent=_some(st.sampled_from(["*", "POST /search*", "/shop.Orders/*"])),
+        server_name=st.just("orders.invalid"),
+    ) | st.just(CallSettings(policy="affinity", key="cookie:session"))
+
+
 def _services(**fixed: Any) -> Any:
     lanes = st.booleans()
-    return _struct(DeclaredService, fixed, min_instances=st.integers(0, 100_000), lanes=lanes)
+    return _struct(
+        DeclaredService, fixed, min_instances=st.integers(0, 100_000), lanes=lanes, calls=_calls()
+    )
 
 
 def _grants(*more: str) -> Any:

@@ -10,6 +10,7 @@ import msgspec
 
 import waypost
 from waypost._cli import exits, output
+from waypost._cli.apply.files import calls_text
 from waypost._cli.client_calls import client_command
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
@@ -17,9 +18,8 @@ from waypost._cli.overrides import override_text
 from waypost._client.registry import core_of
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.diagnostics import (
-    PastChange,
     PastChanges,
-    PastSplit,
+    PastEvent,
     ServiceDetails,
     ServiceTraffic,
     TrafficFigures,
@@ -61,7 +61,7 @@ class _Description(msgspec.Struct, frozen=True):
     split: Split | None
     rollout: RolloutStatus | None
     traffic: ServiceTraffic
-    changes: list[PastChange | PastSplit]
+    changes: list[PastEvent]
     """The latest changes, oldest first."""
 
     @property
@@ -170,8 +170,10 @@ def _as_json(shown: _Description) -> dict[str, object]:
 def _print(shown: _Description) -> None:
     details, health = shown.details, shown.details.health
     output.print_line(styled(health.service, "bold"), output.state_text(health.state), health.why)
+    calls = details.declared and details.declared.calls
     facts: dict[str, Sequence[str | Text]] = {
         "Declared": [_declaration_text(details.declared)],
+        "Calls": [calls_text(calls)] if calls else [],
         "Lanes": [_lane_text(lane, records) for lane, records in shown.lanes.items()] or ["none"],
         "Checks": _check_lines(shown.checks),
         "Overrides": [override_text(each) for each in shown.overrides],

@@ -9,6 +9,7 @@ import msgspec
 
 import waypost
 from waypost._cli import output
+from waypost._cli.apply.files import calls_text
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import parse_local_time
 from waypost._cli.terminal import warn
@@ -16,8 +17,9 @@ from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import (
     LIMIT_MAX,
     InstanceEvent,
-    PastChange,
+    PastCallSettings,
     PastChanges,
+    PastEvent,
     PastSplit,
 )
 from waypost._protocol.host_port import join_host_port
@@ -50,7 +52,7 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
 async def history(
     registry: "waypost.Registry", name: str, since_ms: int | None, limit: int | None
 ) -> None:
-    """Show recent changes to the instances and the split of the service NAME, or of all services.
+    """Show recent changes to the instances, split and call settings of NAME, or of all services.
 
     Each change is listed with its time, reason and actor, oldest first. The registry retains the
     last 100,000 changes. When the output is piped, each change is printed as a line of JSON.
@@ -60,7 +62,7 @@ async def history(
     and to identities that may operate the service.
     """
     limit = limit or (20 if since_ms is None else 1 << 30)
-    changes, before = list[PastChange | PastSplit](), 0
+    changes, before = list[PastEvent](), 0
     while len(changes) < limit:
         request = Inspect("history", name, "", since_ms or 0, before, min(limit, LIMIT_MAX))
         page = msgspec.json.decode(await core_of(registry).inspect(request), type=PastChanges)
@@ -79,14 +81,13 @@ async def history(
         click.echo("No matching changes were found.")
 
 
-def newest_first(page: PastChanges) -> list[PastChange | PastSplit]:
-    """Merge a page's changes to instances and to splits."""
-    return sorted([*page.changes, *page.splits], key=attrgetter("revision"), reverse=True)
+def newest_first(page: PastChanges) -> list[PastEvent]:
+    """Merge a page's changes to instances, splits and call settings."""
+    events: list[PastEvent] = [*page.changes, *page.splits, *page.call_settings]
+    return sorted(events, key=attrgetter("revision"), reverse=True)
 
 
-def rows_of(
-    changes: Sequence[PastChange | PastSplit], *, with_service: bool
-) -> "list[list[str | Text]]":
+def rows_of(changes: Sequence[PastEvent], *, with_service: bool) -> "list[list[str | Text]]":
     """Format changes as table rows. The changes must be in chronological order."""
     rows: list[list[str | Text]] = []
     last: dict[tuple[str, str], InstanceView] = {}
@@ -95,6 +96,10 @@ def rows_of(
         if isinstance(change, PastSplit):
             of = change.split.service if with_service else ""
             rows.append([output.time_text(change.time_ms), of, *_split_cells(change), who])
+            continue
+        if isinstance(change, PastCallSettings):
+            of, what = change.service if with_service else "", output.styled("calls", "blue")
+            rows.append([output.time_text(change.time_ms), of, what, calls_text(change.calls), who])
             continue
         now = change.instance
         before, last[now.service, now.id] = last.get((now.service, now.id), now), now

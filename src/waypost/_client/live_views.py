@@ -43,7 +43,7 @@ from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.view import Key, View
 from waypost._client.view_roles import ViewRoles
 from waypost._protocol import wire
-from waypost._protocol.call_settings import CallSettings
+from waypost._protocol.call_settings import NO_CALL_SETTINGS
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import HOLD_MAX_S, is_unconfirmed
@@ -123,8 +123,9 @@ class LiveView:
         self.lanes: tuple[str, ...] = ()
         """The service's lanes that have instances. They change in the same way as ``rule``."""
         self._next_lanes: tuple[str, ...] = ()
-        self.calls = CallSettings()
+        self.calls = NO_CALL_SETTINGS
         """The service's call settings. They change in the same way as ``rule``."""
+        self._next_calls = NO_CALL_SETTINGS
         self.suspects = Suspects(self.view, self._suspects_changed)
         self.suspects_in_use: dict[object, list[Record]] = {}
         """The suspect instances in each subscriber's pool."""
@@ -276,7 +277,7 @@ class LiveView:
             if self._missing is not None and not (records := self._missing.still_valid(records)):
                 return
             self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
-            self.rule, self.lanes = self._views.cache.routing_of(known)
+            self.rule, self.lanes, self.calls = self._views.cache.routing_of(known)
             self._notify(self.view.load(known.cluster, records, source))
             self.suspects.dropped = dict(known.dropped)
 
@@ -287,7 +288,7 @@ class LiveView:
         if self.is_known:
             removals = self.view.retain([])
             self.view.cluster, self.view.source, self._cached_revision = "", None, 0
-            self.rule, self.lanes = None, ()
+            self.rule, self.lanes, self.calls = None, (), NO_CALL_SETTINGS
             self._notify(removals)
             self.suspects.stop()
             self.settle(at_any_cost=True)
@@ -316,6 +317,7 @@ class LiveView:
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
         self._next_rule, self._next_lanes = self.rule if since else None, ()
+        self._next_calls = self.calls if since else NO_CALL_SETTINGS
         self._next_rules = {}
         ages_ms = site_ages_ms(self.cached()) if since or connection.welcome.sites else None
         watch = wire.Watch(
@@ -396,14 +398,22 @@ class LiveView:
             case wire.LANES:
                 self._next_lanes = wire.decode_lanes(body)
                 return
+            case wire.CALLS:
+                self._next_calls = wire.decode_calls(body)
+                return
             case wire.BOOKMARK:
                 reported = self.view.apply(wire.decode_number(body), ())
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return
-        is_rerouted = self.rule is not self._next_rule or self.lanes != self._next_lanes
+        is_rerouted = (
+            self.rule is not self._next_rule
+            or self.lanes != self._next_lanes
+            or self.calls is not self._next_calls
+        )
         if is_rerouted:
-            self.rule, self.lanes, self._saved_at = self._next_rule, self._next_lanes, 0.0
+            self.rule, self.lanes, self.calls = self._next_rule, self._next_lanes, self._next_calls
+            self._saved_at = 0.0
         self._missing = None
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
@@ -624,7 +634,14 @@ class LiveView:
             self.service, self.view.cluster, self.current_at_ms(), records, revision
         )
         dropped = list(self.suspects.dropped.items())
-        return replace(known, rule=self.rule, lanes=self.lanes, is_rule_known=True, dropped=dropped)
+        return replace(
+            known,
+            rule=self.rule,
+            lanes=self.lanes,
+            calls=self.calls,
+            is_rule_known=True,
+            dropped=dropped,
+        )
 
 
 class LiveViews:

@@ -31,6 +31,7 @@ from waypost._client.application import SafeLogger
 from waypost._client.cache_files import open_cache_file, replace_cache_file
 from waypost._client.os_threads import run_in_thread
 from waypost._client.remembered_names import RememberedNames
+from waypost._protocol.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import is_unconfirmed
@@ -47,7 +48,7 @@ from waypost.model import (
 
 log = SafeLogger("waypost.client")
 
-FORMAT: Final = 3
+FORMAT: Final = 4
 """The version of the file format. It is part of the file name, so other formats are never read."""
 WRITE_AFTER_S: Final = 1.0
 """How long to wait after a change before writing the cache to disk.
@@ -118,6 +119,8 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The items of ``Suspects.dropped``, so that a new process does not call those instances."""
     lanes: tuple[str, ...] = ()
     """The lanes that have instances. They are known if the rule is known."""
+    calls: CallSettings = NO_CALL_SETTINGS
+    """The service's call settings. They are known if the rule is known."""
     checksum: bytes = b""
     """The CRC-32 of the rest of the file."""
 
@@ -177,9 +180,10 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
 
 
 def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedService:
-    """Return ``new``, with the rule and the dropped instances of ``old`` unless it knows them."""
+    """Return ``new``, and take the fields that only a watch knows from ``old`` if necessary."""
     if new.is_rule_known or old is None or old.cluster != new.cluster:
         return new
+    new = msgspec.structs.replace(new, calls=old.calls)
     # A rule belongs to one site, and the service may have spilled over or returned since then.
     old_sites, new_sites = ({r.site for r in serving(each.records, None)} for each in (old, new))
     if old_sites and new_sites and old_sites != new_sites:
@@ -309,10 +313,12 @@ class ServiceCache:
         known = self._read(service)
         return None if known is None else (known, "disk")
 
-    def routing_of(self, known: CachedService) -> tuple[RoutingRule | None, tuple[str, ...]]:
-        """Return the rule and the lanes of a recalled entry, which may be known only on disk."""
+    def routing_of(
+        self, known: CachedService
+    ) -> tuple[RoutingRule | None, tuple[str, ...], CallSettings]:
+        """Return a recalled entry's rule, lanes and call settings, which may be only on disk."""
         known = _with_rule_of(None if known.is_rule_known else self._read(known.service), known)
-        return known.rule, known.lanes
+        return known.rule, known.lanes, known.calls
 
     def write_later(self, service: ServiceName, make: Callable[[], CachedService]) -> None:
         """Schedule writing a service's cache entry to disk.

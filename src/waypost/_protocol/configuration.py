@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.call_settings import NO_CALL_SETTINGS, validate_call_settings
 from waypost._protocol.commands import Apply
 from waypost._protocol.declarations import (
     WEBHOOKS,
@@ -116,6 +117,13 @@ def _validate_service(service: DeclaredService) -> DeclaredService:
             f"The minimum is out of range. Use 0 to {INSTANCES_PER_SERVICE_MAX} instances.",
             field="min_instances",
         )
+    if service.calls == NO_CALL_SETTINGS:
+        service = replace(service, calls=None)
+    elif service.calls is not None:
+        try:
+            validate_call_settings(service.calls)
+        except Invalid as error:  # A rollout plan also has a deadline.
+            raise Invalid(error.message, field=f"calls.{error.field}") from None
     if service.rollout is None and not (service.automatic or service.variables):
         return service.as_written
     validate_plan(plan := service.rollout or RolloutPlan())

@@ -6,6 +6,7 @@ from typing import Final, Literal, Self
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.identities import Grants
 from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.trust_rules import TrustRule
@@ -34,6 +35,8 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
     """The plan for the service's rollouts, or None for the default plan."""
     automatic: bool = False
     """Whether a new version that starts beside another one is a canary."""
+    calls: CallSettings | None = None
+    """The settings for all callers of the service, or None if it has none."""
     source: str = ""
     """The name of the declaration's ``EntrySource``, for display."""
     variables: dict[str, str] = {}

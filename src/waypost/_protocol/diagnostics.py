@@ -4,6 +4,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.problems import NodeProblem
@@ -79,6 +80,28 @@ class PastSplit(msgspec.Struct, frozen=True):
     """A description of the rollout's step and state, or "" if an operator set the shares."""
 
 
+class PastCallSettings(msgspec.Struct, frozen=True):
+    """A change to a service's call settings."""
+
+    revision: Revision
+    """The revision of the change."""
+    time_ms: int
+    """The time of the change, as Unix time in milliseconds."""
+    protocol: str
+    """The protocol over which the change was made."""
+    by: str
+    """The name of the identity that made the change."""
+    address: str
+    """The address of the client that made the change."""
+    service: str
+    """The name of the service."""
+    calls: CallSettings
+    """The settings after the change. They are empty if they were removed."""
+
+
+PastEvent = PastChange | PastSplit | PastCallSettings
+
+
 class PastChanges(msgspec.Struct, frozen=True):
     """One page of changes, ordered from newest to oldest."""
 
@@ -90,6 +113,8 @@ class PastChanges(msgspec.Struct, frozen=True):
     """False if part of the requested time range has already been dropped from the history."""
     splits: list[PastSplit] = []
     """The changes to splits in the same range of revisions as ``changes``."""
+    call_settings: list[PastCallSettings] = []
+    """The changes to call settings in the same range of revisions."""
 
 
 class PastService(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.credentials import AuthMode
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.routing import RoutingRule
@@ -185,6 +186,12 @@ RULES: Final = 60
 
 The rules belong to the services in the watch's next snapshot or changes. Such a service has no rule
 if no frame names it. A nil rule was removed.
+"""
+CALLS: Final = 64
+"""The frame kind with which a node sends a watched service's ``CallSettings``.
+
+A new watch starts without settings, and a resumed one keeps those of the client. They take effect
+together with the watch's next event, like a rule.
 """
 
 RESPONSE_BYTES_MAX: Final = 64 << 20
@@ -590,6 +597,7 @@ decode_status = msgspec.msgpack.Decoder(NodeStatus).decode
 decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
 decode_rule = msgspec.msgpack.Decoder(RoutingRule | None).decode
+decode_calls = msgspec.msgpack.Decoder(CallSettings).decode
 decode_lanes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_rules = msgspec.msgpack.Decoder(dict[ServiceName, RoutingRule | None]).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode

@@ -87,6 +87,31 @@ def test_diff_predicts_apply_and_a_second_run_writes_nothing(site: Site) -> None
     assert len(writes) == 2
 
 
+def test_only_an_operator_sets_call_settings(site: Site) -> None:
+    site.apply(TEAMS + '[identities.orders]\nregister = ["orders"]\nresolve = ["*"]', file="teams")
+    text = '[services.orders.calls]\nserver_name = "a.invalid"'
+
+    assert "needs the grant 'operate'" in site.send("apply", text, by="orders").err
+    assert site.names() == []
+    site.apply(text, by="shop")
+
+
+def test_call_settings_are_described_and_recorded(site: Site) -> None:
+    site.apply('[services.orders.calls]\nwait = "0s"')
+    site.apply('[services.orders]\nmin_instances = 2\ncalls.wait = "0s"')
+    assert site.run("describe", "orders").json["declared"]["calls"] == {"wait_ms": 0}
+    shown = site.cli.show("describe", "orders", server=connection_string_for(site.server))
+    assert shown.out.count('wait = "0s"') == 2  # The history has it too.
+    site.apply(NOTHING, "--prune")
+
+    assert '"calls":{"wait_ms":0}' in site.run("audit").out
+    changes = site.run("describe", "orders").json["history"]
+    assert [(each["by"], each["calls"]) for each in changes] == [
+        ("operator", {"wait_ms": 0}),
+        ("operator", {}),
+    ]
+
+
 def test_prune_removes_only_the_entries_of_its_source_and_namespace(site: Site) -> None:
     site.apply("[services.other]", file="b")
     for namespace in "staging", "production":

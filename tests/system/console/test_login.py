@@ -244,6 +244,7 @@ def test_namespaces_lanes_and_declared_services(
         "source = 'shop-repo'\n[namespaces.staging]\nlanes = true\n"
         '[services."staging/ratings"]\nmin_instances = 2\n'
         "rollout = { steps = [10, 100], automatic = true }\n"
+        "calls.deadline = '1500ms'\n"
         '[services."staging/mail"]\n[services."prod/ratings"]\n'
     )
     cluster.run("apply", str(config))
@@ -269,6 +270,7 @@ def test_namespaces_lanes_and_declared_services(
     assert faults_of(page) == []
     page.locator(".services").get_by_role("link", name="staging/ratings").click()
     expect(page.locator(".declaration")).to_contain_text(re.compile("shop-repo.*2.*automatic.*10%"))
+    expect(main.get_by_text('deadline = "1.5s"')).to_have_count(2)  # The history has it too.
     expect(main).to_contain_text("Below its minimum of 2")
     expect(page.locator(".lanes")).to_contain_text(re.compile("waypost-lane=fix.*l-1 critical"))
     expect(main.locator(".critical")).to_have_count(0)

@@ -15,6 +15,7 @@ from tests.unit.client.records import record
 from waypost._client.registry import core_of
 from waypost._client.service_cache import ServiceCache
 from waypost._protocol import wire
+from waypost._protocol.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.routing import RoutingRule
 
 RULE = RoutingRule({"1": 95.0, "2": 5.0}, revision=3)
@@ -41,6 +42,22 @@ async def test_rule_changes_with_the_next_event_and_survives_a_reconnect() -> No
         await node.confirmed(watch_id, 5)
 
         assert refreshed == [RULE, RULE, None]
+
+
+async def test_call_settings_survive_a_node_that_is_behind() -> None:
+    async with client_and_node() as (registry, node):
+        watch = registry.watch("orders")
+        watch_id, _ = await node.expect_watch()
+        node.peer.send(wire.CALLS, watch_id, CallSettings(max_attempts=1))
+        node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
+        await node.confirmed(watch_id, 4)
+        node.peer.close()
+
+        watch_id, _ = await node.expect_watch()
+        node.peer.send(wire.BOOKMARK, watch_id, 4)
+        await node.confirmed(watch_id, 4)
+
+        assert watch._queue.live_view.calls.max_attempts == 1
 
 
 async def test_process_that_starts_during_an_outage_has_the_rule(tmp_path: Path) -> None:
@@ -113,7 +130,7 @@ async def test_resolved_entry_keeps_the_cached_rule(tmp_path: Path) -> None:
 
     resolved = resolver.known("orders", "c1", 2_000, [record("o1")], 5)
     resolver.remember(resolved)
-    assert resolver.routing_of(resolved) == (RULE, ())
+    assert resolver.routing_of(resolved) == (RULE, (), NO_CALL_SETTINGS)
     await resolver.close()
 
     recalled = ServiceCache(tmp_path, "r:1").recall("orders")

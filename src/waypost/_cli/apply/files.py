@@ -11,13 +11,16 @@ import msgspec
 
 from waypost._cli.apply.tables import (
     DURATIONS,
+    INNER_TABLES,
     TABLES,
     RolloutTable,
     Table,
+    calls_table,
     entry_of,
     table_of,
     values_of,
 )
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.configuration import validate_entry, validate_source
 from waypost._protocol.declarations import Entry, EntryKey, EntryKind, key_text, quoted
 from waypost._protocol.identities import Grants, validate_grants
@@ -138,7 +141,7 @@ def _convert(file: Path, key: tuple[str, ...], values: object, kind: type[Table]
         problem, _, path = str(error).partition(" - at `$")
     inner = tuple(re.findall(r"\.(\w+)", path))
     if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", problem, re.DOTALL):
-        hint = _fix_for(unknown[1], (*key, *inner), RolloutTable if inner else kind)
+        hint = _fix_for(unknown[1], (*key, *inner), INNER_TABLES[inner[0]] if inner else kind)
         raise _invalid(file, (*key, *inner, unknown[1]), f"The key is unknown.{hint}")
     if missing := re.fullmatch(r"Object missing required field `(.*)`", problem):
         raise _invalid(file, (*key, missing[1]), "The key is missing. Add it.")
@@ -153,9 +156,14 @@ def _fix_for(unknown: str, key: tuple[str, ...], kind: type[msgspec.Struct]) -> 
     known = kind.__struct_fields__
     if unknown == "source":
         return " Move it above the first table."
-    if "rollout" in known and unknown in RolloutTable.__struct_fields__:
-        return f" Move it to [{key_text((*key, 'rollout'))}]."
-    if kind is RolloutTable and unknown in TABLES["services"].__struct_fields__:
+    homes = [
+        f"[{key_text((*key[:2], name))}]"
+        for name, inner in INNER_TABLES.items()
+        if key[0] == "services" and unknown in inner.__struct_fields__
+    ]
+    if homes:
+        return f" Move it to {' or '.join(homes)}."
+    if kind in INNER_TABLES.values() and unknown in TABLES["services"].__struct_fields__:
         return f" Move it to [{key_text(key[:-1])}]."
     if re.search("token|secret|password", unknown) and key[0] == "identities":
         return " A file never has secrets. Create the token with 'waypost rotate'."
@@ -165,8 +173,8 @@ def _fix_for(unknown: str, key: tuple[str, ...], kind: type[msgspec.Struct]) -> 
 def _key_of(error: Invalid, table: Table) -> tuple[str, ...]:
     """Return the key inside a table that an error refers to, if there is a single one."""
     field = error.field.removesuffix("_ms")
-    if field in table.__struct_fields__:
-        return (field,)
+    if field.partition(".")[0] in table.__struct_fields__:
+        return tuple(field.split("."))
     if hasattr(table, "rollout"):
         return ("rollout", field) if field in RolloutTable.__struct_fields__ else ()
     for key, value in values_of(table).items():
@@ -183,6 +191,12 @@ def entry_text(key: EntryKey, entry: Entry) -> str:
     """Format an entry as a table of TOML."""
     lines = (line_text((name,), value) for name, value in values_of(table_of(entry)).items())
     return "\n".join((f"[{key_text(key)}]", *lines))
+
+
+def calls_text(calls: CallSettings) -> str:
+    """Format call settings on one line, as a file spells them."""
+    values = values_of(calls_table(calls))
+    return ", ".join(line_text((key,), value) for key, value in values.items()) or "defaults"
 
 
 def line_text(key: tuple[str, ...], value: object) -> str:

@@ -10,6 +10,17 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import asdict
 
+from waypost._protocol.call_settings import (
+    ATTEMPTS_MAX,
+    DEFAULT_MAX_ATTEMPTS,
+    DEFAULT_POLICY,
+    DEFAULT_WAIT_MS,
+    GLOBS_MAX,
+    KEY_PATTERN,
+    SERVER_NAME_PATTERN,
+    CallSettings,
+    PolicyName,
+)
 from waypost._protocol.configuration import VARIABLE_PATTERN
 from waypost._protocol.declarations import (
     WEBHOOKS,
@@ -27,7 +38,8 @@ from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
 
 _PLAN: Final = RolloutPlan()
 _PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
-DURATIONS: Final = (*_PLAN_DURATIONS, "lifetime", "leeway")
+_CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
+DURATIONS: Final = (*_PLAN_DURATIONS, *_CALL_DURATIONS, "lifetime", "leeway")
 """The keys whose values are durations."""
 _RULE_KEYS: Final = {
     "issuer": "issuer",
@@ -123,6 +135,60 @@ class RolloutTable(_Table, frozen=True, kw_only=True):
     notify_url_env: Annotated[str | UnsetType, _variable("notify_url")] = UNSET
 
 
+class CallsTable(_Table, frozen=True, kw_only=True):
+    """The settings for all callers of a service. Running callers apply a change at once."""
+
+    policy: Annotated[
+        PolicyName | UnsetType,
+        _about(f"The load-balancing policy. The default is {DEFAULT_POLICY}."),
+    ] = UNSET
+    key: Annotated[
+        str | UnsetType,
+        _about(
+            'The key for affinity: "header:NAME", "cookie:NAME", or "caller" for one instance per '
+            "calling process.",
+            pattern=KEY_PATTERN,
+        ),
+    ] = UNSET
+    max_attempts: Annotated[
+        int | UnsetType,
+        _about(
+            "How often an idempotent request may be sent. Failed connections do not count. The "
+            f"default is {DEFAULT_MAX_ATTEMPTS}.",
+            minimum=1,
+            maximum=ATTEMPTS_MAX,
+        ),
+    ] = UNSET
+    attempt_timeout: Annotated[
+        str | UnsetType, _duration("How long each attempt waits for its response to start.")
+    ] = UNSET
+    deadline: Annotated[
+        str | UnsetType, _duration("How long all attempts together wait for a response to start.")
+    ] = UNSET
+    wait: Annotated[
+        str | UnsetType,
+        _duration(
+            "How long a call waits for the next instance, if the last one has just left. The "
+            f"default is {_time_text(DEFAULT_WAIT_MS)}."
+        ),
+    ] = UNSET
+    idempotent: Annotated[
+        _Names,
+        _about(
+            'Further calls that may be repeated, as "POST /path" without a query, or as '
+            '"/package.Service/Method". A * matches any text.',
+            maxItems=GLOBS_MAX,
+        ),
+    ] = ()
+    server_name: Annotated[
+        str | UnsetType,
+        _about(
+            "The Host header and the TLS name, for instances behind an ingress.",
+            pattern=SERVER_NAME_PATTERN,
+        ),
+    ] = UNSET
+
+
 class ServiceTable(_Table, frozen=True, kw_only=True):
     """A service that is expected to exist, even while it has no instances."""
 
@@ -139,6 +205,7 @@ class ServiceTable(_Table, frozen=True, kw_only=True):
         _about("Whether instances may register in lanes. By default, the namespace decides."),
     ] = UNSET
     rollout: Annotated[RolloutTable | UnsetType, _about("The plan for rollouts.")] = UNSET
+    calls: Annotated[CallsTable | UnsetType, _about("The settings for all callers.")] = UNSET
 
 
 class NamespaceTable(_Table, frozen=True, kw_only=True):
@@ -219,6 +286,11 @@ TABLES: Final[dict[EntryKind, type[Table]]] = {
     "trust": TrustTable,
 }
 """The type of the entries of each kind, in the order of an export."""
+INNER_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
+    "calls": CallsTable,
+    "rollout": RolloutTable,
+}
+"""The tables inside a service's table, by key."""
 
 
 def entry_of(name: str, table: Table) -> Entry:
@@ -250,8 +322,9 @@ def entry_of(name: str, table: Table) -> Entry:
 
 def _service_of(table: ServiceTable) -> DeclaredService:
     lanes = None if table.lanes is UNSET else table.lanes
+    calls = None if table.calls is UNSET else _calls_of(table.calls)
     if (rollout := table.rollout) is UNSET:
-        return DeclaredService(min_instances=table.min_instances, lanes=lanes)
+        return DeclaredService(min_instances=table.min_instances, lanes=lanes, calls=calls)
     plan = {key: value for key, value in asdict(rollout).items() if hasattr(_PLAN, key)}
     plan |= {f"{key}_ms": _ms(rollout, key) for key in _PLAN_DURATIONS}
     variables = dict[str, str]()
@@ -265,15 +338,24 @@ def _service_of(table: ServiceTable) -> DeclaredService:
         lanes=lanes,
         rollout=RolloutPlan(**plan),
         automatic=rollout.automatic,
+        calls=calls,
         variables=variables,
     )
 
 
-def _ms(table: _Table, key: str) -> int:
+def _calls_of(table: CallsTable) -> CallSettings:
+    values = values_of(table)
+    for key in _CALL_DURATIONS:
+        if values.pop(key, None) is not None:
+            values[f"{key}_ms"] = _ms(table, key, "calls.")
+    return CallSettings(**values)
+
+
+def _ms(table: _Table, key: str, prefix: str = "") -> int:
     try:
         return round(parse_duration(getattr(table, key)) * 1000)
     except ValueError as error:
-        raise Invalid(str(error), field=key) from None
+        raise Invalid(str(error), field=prefix + key) from None
 
 
 def table_of(entry: Entry) -> Table:
@@ -282,7 +364,10 @@ def table_of(entry: Entry) -> Table:
         case DeclaredService():
             lanes = UNSET if entry.lanes is None else entry.lanes
             rollout = _rollout_table(entry.without_secrets)
-            return ServiceTable(min_instances=entry.min_instances, lanes=lanes, rollout=rollout)
+            calls = UNSET if entry.calls is None else calls_table(entry.calls)
+            return ServiceTable(
+                min_instances=entry.min_instances, lanes=lanes, rollout=rollout, calls=calls
+            )
         case DeclaredNamespace():
             return NamespaceTable(lanes=entry.lanes)
         case Grants():
@@ -298,6 +383,15 @@ def table_of(entry: Entry) -> Table:
                 **{key: getattr(entry, field) for key, field in _RULE_KEYS.items()},
                 **{key: getattr(entry.grants, key) for key in _GrantsTable.__struct_fields__},
             )
+
+
+def calls_table(calls: CallSettings) -> CallsTable:
+    """Convert call settings to their table."""
+    values = values_of(calls)
+    for key in _CALL_DURATIONS:
+        if (ms := values.pop(f"{key}_ms", None)) is not None:
+            values[key] = _time_text(ms)
+    return CallsTable(**values)
 
 
 def _rollout_table(service: DeclaredService) -> RolloutTable | UnsetType:

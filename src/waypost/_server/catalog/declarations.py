@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.commands import Apply, Outcome, PurgeRevoked, Refused
 from waypost._protocol.declarations import (
     DeclaredNamespace,
@@ -39,8 +40,9 @@ from waypost._server.catalog.permissions import may_declare
 from waypost._server.catalog.routing import note_declared
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import DECLARATION, Resource, Share
+from waypost._server.catalog.tables.routing import RuleChange
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import namespace_of
+from waypost.model import lane_name, namespace_of
 
 DECLARATIONS_MAX: Final = 4_096
 """The maximum number of services and namespaces in an open registry, which has no quotas."""
@@ -254,6 +256,7 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
     name, table = change.name, catalog.declarations
     match entry:
         case DeclaredService():
+            _note_calls(catalog, name, entry.calls or NO_CALL_SETTINGS)
             table.services[name] = replace(entry, source=source.name)
         case DeclaredNamespace():
             table.namespaces[name] = entry
@@ -263,6 +266,16 @@ def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySou
             trust_rules.store_rule(catalog, entry)
         case _:
             pass
+
+
+def _note_calls(catalog: Catalog, service: str, calls: CallSettings) -> None:
+    """Record the call settings that are about to be stored, and notify the watchers of lanes."""
+    if calls == catalog.call_settings(service):
+        return
+    time_ms, author = catalog.applied.entry.wall_ms or catalog.now_ms, catalog.services.author
+    catalog.rule_history.add(RuleChange(catalog.revision, time_ms, service, author, None, calls))
+    for lane in catalog.services.lanes.get(service, ()):
+        announce(catalog, lane_name(service, lane))
 
 
 def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
@@ -275,6 +288,7 @@ def _remove(catalog: Catalog, key: EntryKey) -> None:
     kind, name = key
     match kind:
         case "services":
+            _note_calls(catalog, name, NO_CALL_SETTINGS)
             del catalog.declarations.services[name]
         case "namespaces":
             del catalog.declarations.namespaces[name]

@@ -5,6 +5,7 @@ from itertools import filterfalse
 
 import msgspec
 
+from waypost._protocol.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.commands import ActFor, Command, Outcome, Suspect
 from waypost._protocol.credentials import AuthMode
 from waypost._protocol.declarations import Entry, EntryChange
@@ -40,6 +41,7 @@ from waypost.model import (
     SessionId,
     is_lane,
     lane_name,
+    split_lane,
 )
 
 
@@ -223,13 +225,17 @@ class Catalog:
         """Return a service's routing rule, which may exist while the service has no instances."""
         return self.routing_rules.get(name)
 
+    def call_settings(self, name: ServiceName) -> CallSettings:
+        """Return the call settings of a service, which also apply to its lanes."""
+        return self.declarations.of(split_lane(name)[0]).calls or NO_CALL_SETTINGS
+
     def rule_of(self, name: ServiceName) -> RoutingRule:
         """Return a service's routing rule, or an empty rule with revision 0 if it has none."""
         return self.routing_rules.get(name) or RoutingRule()
 
     @property
     def rules_revision(self) -> Revision:
-        """The revision of the last change to any routing rule."""
+        """The revision of the last change to any routing rule or call settings."""
         history = self.rule_history
         return history.changes[-1].revision if history.changes else history.floor
 

@@ -91,6 +91,7 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.records": lambda v: v.catalog.records(SECRET),
     "catalog.rows": lambda v: v.catalog.rows(SECRET),
     "catalog.routing": lambda v: v.catalog.routing(SECRET),
+    "catalog.call_settings": lambda v: v.catalog.call_settings(SECRET),
     "catalog.lanes": lambda v: v.catalog.lanes(SECRET),
     "catalog.may_have_changed": lambda v: v.catalog.may_have_changed(SECRET, 0),
     "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),

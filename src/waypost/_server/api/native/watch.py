@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol import wire
+from waypost._protocol.call_settings import NO_CALL_SETTINGS
 from waypost._protocol.identities import Grants
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import CONSUMER_CHARS_MAX
@@ -29,7 +30,7 @@ from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, Wa
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
-from waypost.model import ServiceName, validate_service
+from waypost.model import ServiceName, is_lane, validate_service
 
 SNAPSHOT_PART_BYTES: Final = 1 << 20
 """The size at which a snapshot frame ends, even if it has room for more records.
@@ -48,9 +49,11 @@ class NativeWatch:
     """
 
     __slots__ = (
+        "_calls",
         "_catch_up_soon",
         "_connection",
         "_id",
+        "_is_lane",
         "_lanes",
         "_rule",
         "_ruled",
@@ -71,6 +74,8 @@ class NativeWatch:
         reads: ReadView,
         ruled: str | None,
         catch_up_soon: Callable[[], None],
+        *,
+        is_resumed: bool,
     ) -> None:
         """Create a watch.
 
@@ -84,6 +89,9 @@ class NativeWatch:
         """The rule that was sent last."""
         self._lanes: tuple[str, ...] = ()
         """The lanes that were sent last."""
+        self._calls = None if is_resumed else NO_CALL_SETTINGS
+        """The call settings that the client has, or None if they are unknown."""
+        self._is_lane = is_lane(ruled or "")
         self.reads = reads
         self._id = watch_id
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
@@ -162,7 +170,8 @@ class NativeWatch:
         if not batch.changes:
             self.send_bookmark(batch.revision)
             return
-        if batch.rerouted or self._rule is msgspec.UNSET:
+        # The catalog cannot announce new call settings to a lane while it has no instances.
+        if batch.rerouted or self._rule is msgspec.UNSET or self._is_lane:
             self._send_rule(batch.revision)
         body = batch.encoded.get("native")
         if body is None:
@@ -175,9 +184,9 @@ class NativeWatch:
         self._connection.send(wire.BOOKMARK, self._id, wire.encode(revision))
 
     def _send_rule(self, revision: int) -> None:
-        """Send the rule and the lanes ahead of the event for ``revision``, if they have changed.
+        """Send any new rule, lanes and call settings ahead of the event for ``revision``.
 
-        A client that is ahead of this node keeps its own rule, which may be newer.
+        A client that is ahead of this node keeps its own rule and settings, which may be newer.
         """
         if not self._ruled:
             return
@@ -191,6 +200,10 @@ class NativeWatch:
             if rule != self._rule:
                 self._rule = rule
                 self._connection.send(wire.RULE, self._id, wire.encode(_for_consumers(rule)))
+            calls = catalog.call_settings(self._ruled) if is_shown else NO_CALL_SETTINGS
+            if calls != self._calls:
+                self._calls = calls
+                self._connection.send(wire.CALLS, self._id, wire.encode(calls))
 
     def _send_rules(
         self, names: Iterator[ServiceName], rerouted: Collection[ServiceName] = ()
@@ -300,7 +313,14 @@ class NativeWatches:
         ruled = service if watch.rule else None
         # A watch of all services has only local instances, so it needs the local rules.
         watched = reads if service == ALL else reads.across_sites()
-        native = NativeWatch(self._connection, watch_id, watched, ruled, self._catch_up_soon)
+        native = NativeWatch(
+            self._connection,
+            watch_id,
+            watched,
+            ruled,
+            self._catch_up_soon,
+            is_resumed=watch.since > 0,
+        )
         self._open[watch_id], native.size = native, size
         if limited is not None and is_partial:
             native.grants = limited.identity.grants

@@ -1,4 +1,4 @@
-"""Store the recent changes to routing rules.
+"""Store the recent changes to routing rules and call settings.
 
 These changes are not part of ``History``, so that a rollout stays visible while its instances
 change frequently.
@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.rows import pack
@@ -23,7 +24,7 @@ It fits about 700 rollouts with four steps each, or 20 of the largest rules.
 
 
 class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A change to the routing rule of a service."""
+    """A change to either the routing rule or the call settings of a service."""
 
     revision: Revision
     time_ms: int
@@ -32,6 +33,8 @@ class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     author: Author
     rule: RoutingRule | None
     """The rule after the change, without its URLs and callers, or None if it was removed."""
+    calls: CallSettings | None = None
+    """The call settings after a change to them. ``rule`` then has no meaning."""
 
 
 class RuleHistory:
@@ -58,7 +61,7 @@ class RuleHistory:
             self.floor, self.floor_ms = oldest.revision, oldest.time_ms
 
     def services_after(self, revision: Revision) -> set[ServiceName] | None:
-        """Return the services whose rules changed after a revision, or None if that is unknown."""
+        """Return the services that have a change after a revision, or None if that is unknown."""
         if revision < self.floor:
             return None
         later = takewhile(lambda change: change.revision > revision, reversed(self.changes))

@@ -11,6 +11,7 @@ from typing import Final
 from waypost._protocol.diagnostics import (
     LIMIT_MAX,
     InstanceEvent,
+    PastCallSettings,
     PastChange,
     PastChanges,
     PastService,
@@ -22,7 +23,7 @@ from waypost._protocol.wire import Inspect
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.routing import RuleHistory
+from waypost._server.catalog.tables.routing import RuleChange, RuleHistory
 from waypost._server.runtime.chunking import cooperatively, list_cooperatively
 from waypost.errors import Invalid, TooOld
 from waypost.model import ChangeKind, InstanceId, Record, ServiceName, is_drained
@@ -74,44 +75,54 @@ def _event_of(kind: ChangeKind, record: Record) -> InstanceEvent:
     return "removed" if record.cause == "removed" or is_drained(record) else "lost"
 
 
-async def with_splits(
+async def with_rules(
     page: PastChanges,
     history: RuleHistory,
     request: Inspect,
     shows: Callable[[str], bool],
     shows_author: Callable[[str], bool],
 ) -> PastChanges:
-    """Add the changes to splits to a page of instance changes, and cut it to the limit again."""
+    """Add the changes to splits and call settings to a page, and cut it to the limit again."""
     if request.id:
         return page
-    splits: list[PastSplit] = []
+    events: list[PastSplit | PastCallSettings] = []
     async for change in cooperatively(list(reversed(history.changes))):
-        revision, service, author = change.revision, change.service, change.author
-        is_full = len(splits) >= request.limit and revision < splits[-1].revision
+        revision, service = change.revision, change.service
+        is_full = len(events) >= request.limit and revision < events[-1].revision
         if is_full or revision < page.before or change.time_ms < request.time_ms:
             break
         is_due = not request.before or revision < request.before
         if is_due and request.service in ("", service) and shows(service):
-            with_names = shows_author(service)
-            who = (author.name, author.address) if with_names else ("", "")
-            split = split_of(service, change.rule, with_names=with_names)
-            event, why = event_of(split), ""
-            if split.rollout is not None:
-                why = f"version {split.rollout.version}: {rollout_text(split.rollout)}"
-            elif author.is_node:
-                why = "the rejected versions that ran have become the baseline of a new one"
-            splits.append(
-                PastSplit(revision, change.time_ms, author.protocol, *who, split, event, why)
-            )
+            events.append(_past_rule(change, with_names=shows_author(service)))
     revisions = sorted(
-        [each.revision for each in page.changes] + [each.revision for each in splits]
+        [each.revision for each in page.changes] + [each.revision for each in events]
     )
-    if not splits or len(revisions) < request.limit:
+    if not events or len(revisions) < request.limit:
         has_gap = not page.before and history.floor > 0 and history.floor_ms >= request.time_ms
-        return PastChanges(page.changes, page.before, page.is_complete and not has_gap, splits)
-    oldest = revisions[-request.limit]
-    changes = [each for each in page.changes if each.revision >= oldest]
-    return PastChanges(changes, oldest, splits=[each for each in splits if each.revision >= oldest])
+        oldest, is_complete = page.before, page.is_complete and not has_gap
+    else:
+        oldest, is_complete = revisions[-request.limit], True
+    events = [each for each in events if each.revision >= oldest]
+    return PastChanges(
+        [each for each in page.changes if each.revision >= oldest],
+        oldest,
+        is_complete,
+        [each for each in events if isinstance(each, PastSplit)],
+        [each for each in events if isinstance(each, PastCallSettings)],
+    )
+
+
+def _past_rule(change: RuleChange, *, with_names: bool) -> PastSplit | PastCallSettings:
+    author, when = change.author, (change.revision, change.time_ms)
+    who = (author.name, author.address) if with_names else ("", "")
+    if change.calls is not None:
+        return PastCallSettings(*when, author.protocol, *who, change.service, change.calls)
+    split, why = split_of(change.service, change.rule, with_names=with_names), ""
+    if split.rollout is not None:
+        why = f"version {split.rollout.version}: {rollout_text(split.rollout)}"
+    elif author.is_node:
+        why = "the rejected versions that ran have become the baseline of a new one"
+    return PastSplit(*when, author.protocol, *who, split, event_of(split), why)
 
 
 async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> PastService:
@@ -150,7 +161,7 @@ async def _rule_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Rout
     """Return a service's rule at ``time_ms``, or None if it had none or that is unknown."""
     rule = catalog.routing(service)
     async for change in cooperatively(list(reversed(catalog.rule_history.changes))):
-        if change.service == service:
+        if change.service == service and change.calls is None:
             rule = change.rule if change.time_ms <= time_ms else None
             if change.time_ms <= time_ms:
                 break

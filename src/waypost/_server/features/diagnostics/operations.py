@@ -137,7 +137,7 @@ class Diagnostics:
         visible = self._registry.visible().catalog
         shows = visible.shows if request.service else self._in(request.namespace)
         page = await past.changes_of(catalog.history, request, shows, _may_inspect)
-        return await past.with_splits(page, catalog.rule_history, request, shows, _may_inspect)
+        return await past.with_rules(page, catalog.rule_history, request, shows, _may_inspect)
 
     async def service_at(self, service: str, time_ms: int) -> PastService:
         self._require(service)
@@ -147,7 +147,7 @@ class Diagnostics:
         """Return a service's deployments and splits during the hour that its traffic covers."""
         self._require(service)
         catalog, since_ms = self._node.catalog, self._node.wall_ms() - SLOTS * SLOT_S * 1000
-        page = await past.with_splits(
+        page = await past.with_rules(
             PastChanges([]),
             catalog.rule_history,
             wire.Inspect("history", service, time_ms=since_ms, limit=RELEASES_MAX),

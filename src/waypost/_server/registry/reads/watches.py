@@ -61,7 +61,7 @@ class ChangeBatch:
         self.changes = changes
         """The changes to instances. The list is empty if only routing rules changed."""
         self.rerouted = rerouted
-        """The services whose rules or lanes may have changed. The catalog has the current ones."""
+        """The services whose rules, lanes or call settings may have changed in the catalog."""
         self.encoded: dict[str, Any] = {}
         self._without_lanes: ChangeBatch | bool = False
         """False until it is needed, and True if the batch has no lanes."""

@@ -51,7 +51,9 @@ class Sites:
         """Callbacks that receive the service names whose instances may have changed at any site."""
         for site in self.others.values():
             site.on_change.append(partial(self.changed, site.name))
-        node.observers.on_services_changed.append(partial(self.changed, own_name))
+        self._revision = node.revision
+        """The revision of the last call to ``_changed_here``."""
+        node.observers.on_services_changed.append(self._changed_here)
         node.problems.add(self._problems)
 
     def merged(self, always: frozenset[str] = frozenset()) -> MergedSites:
@@ -77,6 +79,16 @@ class Sites:
             known = ", ".join(self.names)
             raise Invalid(f"Site {name[:80]!r} is unknown. Use one of: {known}.", field="site")
         return self.others[name]
+
+    def _changed_here(self, services: Collection[ServiceName]) -> None:
+        self.changed(self.own_name, services)
+        # The local call settings also apply to a name that selects another site.
+        catalog = self._node.catalog
+        ruled = catalog.rule_history.services_after(self._revision)
+        self._revision = catalog.revision
+        for site in self.others.values():
+            if names := site.catalog.service_names() if ruled is None else ruled:
+                self.changed(site.name, names)
 
     def changed(self, site: str, services: Collection[ServiceName]) -> None:
         """Invalidate caches and notify watchers after services have changed at any site."""

@@ -6,6 +6,7 @@ The revisions of this view are used only to invalidate caches, and cannot be com
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.credentials import AuthMode
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.routing import RoutingRule
@@ -51,6 +52,12 @@ class MergedCatalog:
     def routing(self, name: ServiceName) -> RoutingRule | None:
         """Return the rule of the site that serves a name's calls."""
         return self._lookups.find(name).rule
+
+    def call_settings(self, name: ServiceName) -> CallSettings:
+        """Return this site's settings, so that no other site chooses the accepted certificate."""
+        found = self._lookups.find(name)
+        # Without instances, 'orders.b' is visible to clients that cannot see 'orders'.
+        return self._here().call_settings(found.service if found.instances else name)
 
     def service_names(self) -> list[ServiceName]:
         elsewhere = (site.catalog.service_names() for site in self._lookups.sites.values())

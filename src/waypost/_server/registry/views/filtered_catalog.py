@@ -14,6 +14,7 @@ from functools import partial
 from msgspec import structs
 
 from waypost._protocol import wire
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.commands import CloseLockSession, Deregister, DropNode, FireEvent, ReadKey
 from waypost._protocol.credentials import AuthMode
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
@@ -187,6 +188,10 @@ class FilteredCatalog:
             return names
         # A call for each of 20,000 names would stall the event loop.
         return [n for n in names if (self._shows_unnamed and "/" not in n) or self.allows(n)]
+
+    def call_settings(self, name: ServiceName) -> CallSettings:
+        self.require(name)
+        return self._whole.call_settings(name)
 
     def lanes(self, name: ServiceName) -> tuple[str, ...]:
         self.require(name)

@@ -21,7 +21,7 @@ from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import Rollout, RoutingRule, validate_rule
 from waypost._server.catalog.rollouts import in_state
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.features.diagnostics.history import with_splits
+from waypost._server.features.diagnostics.history import with_rules
 from waypost.errors import Invalid
 from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_MAX
 
@@ -48,7 +48,7 @@ async def test_history_describes_each_kind_of_change() -> None:
     feed.one(up("4"))  # A version that is simply accepted needs no entry.
 
     request = wire.Inspect("history", limit=10)
-    page = await with_splits(PastChanges([]), feed.catalog.rule_history, request, bool, bool)
+    page = await with_rules(PastChanges([]), feed.catalog.rule_history, request, bool, bool)
 
     changes = page.splits[::-1]
     assert [each.event for each in changes] == ["waiting", "running", "rolled_back", *["split"] * 3]

@@ -15,13 +15,16 @@ from tests.support.secured import administer, allow, connection_string_for
 from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
 from tests.unit.server.api.consul.blocking import index_of
+from tests.unit.server.api.test_call_settings import declare, loaded_view
 from tests.unit.server.registry.sites.test_apis import hosts
+from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.commands import Attach, Register, Suspect
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.native import watch
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.cluster import site_link
+from waypost._server.registry import observers
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import NO_PORT, Attachment, Instance
 
@@ -242,3 +245,21 @@ async def test_rule_without_shares_keeps_calls_local_and_is_copied(
 
     for name in SPILLING:
         assert (await hosts(a, name), await hosts(c, name)) == (expected, expected), name
+
+
+@pytest.mark.parametrize("name", ["orders", "orders.b"])
+async def test_call_settings_come_from_the_own_site(
+    network: SiteNetwork, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(observers, "BOOKMARK_NS", 1 << 62)  # A bookmark would also send them.
+    b = await network.site("b")
+    await declare(b, CallSettings(server_name="b.invalid"))
+    await add(b, old=1)
+    a = await network.site("a", b=b.native_address)
+    await catch_up(a)
+    view = await loaded_view(await network.client(a), name)
+    assert (len(view.view.records), view.calls) == (1, CallSettings())
+
+    await declare(a, CallSettings(server_name="a.invalid"))
+
+    await wait_until(lambda: view.calls.server_name == "a.invalid")

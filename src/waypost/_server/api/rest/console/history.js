@@ -37,21 +37,30 @@ export async function pageOfChanges(conditions) {
   ];
 }
 
-/** Returns the changes to instances and splits on a page of the history, newest first. */
-export const eventsOf = ({ changes, splits = [] }) => [...changes, ...splits].sort((a, b) => b.revision - a.revision);
+/** Returns the changes to instances, splits and call settings on a page of the history, newest first. */
+export const eventsOf = ({ changes, splits = [], call_settings = [] }) =>
+  [...changes, ...splits, ...call_settings].sort((a, b) => b.revision - a.revision);
+
+/** Formats call settings with the keys that a file for `waypost apply` uses. */
+export const callsText = (calls) =>
+  Object.entries(calls)
+    .map(([key, value]) => (key.endsWith("_ms") ? `${key.slice(0, -3)} = "${value / 1000}s"` : `${key} = ${JSON.stringify(value)}`))
+    .join(", ") || t("defaults", "默认值");
 
 export function changeTable(changes, showsService = true) {
+  const subject = (service) => (showsService ? serviceLink(service) : h("span.soft", t("all", "全部")));
   const row = (change, at) => {
-    const { instance, split, by, address, protocol } = change;
+    const { instance, split, calls, by, address, protocol } = change;
     const who = protocol
       ? [by, address, t(`${protocol} API`, `${protocol} 接口`)].filter(Boolean).join(" · ")
       : t("the registry", "注册中心");
+    if (calls) return [time(change.time_ms), subject(change.service), [badge("calls"), callsText(calls)], h("span.soft", who)];
     if (split) {
       const { rollout } = split;
       const witnesses = rollout ? witnessTexts({ ...rollout.plan, ...rollout }) : [];
       return [
         time(change.time_ms),
-        showsService ? serviceLink(split.service) : h("span.soft", t("all", "全部")),
+        subject(split.service),
         [
           badge(rollout ? phaseOf(rollout) : "split"),
           change.why || splitText(split),

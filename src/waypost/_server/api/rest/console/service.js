@@ -3,7 +3,7 @@
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
 import { figureCells, figureHeadings, trafficTone } from "./figures.js";
-import { pageOfChanges } from "./history.js";
+import { callsText, pageOfChanges } from "./history.js";
 import {
   addressOf,
   badge,
@@ -79,7 +79,7 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
 
 const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
 
-function declarationLine({ min_instances, source, automatic, rollout }) {
+function declarationLine({ min_instances, source, automatic, rollout, calls }) {
   const fact = (name, value) => h("span", h("span.soft", `${name} `), value);
   const plan = ({ steps, hold_ms }) => {
     const [shares, hold] = [steps.map((each) => `${each}%`).join(" → "), durationText(hold_ms / 1000)];
@@ -91,6 +91,7 @@ function declarationLine({ min_instances, source, automatic, rollout }) {
     fact(t("Minimum instances", "最少实例数"), min_instances),
     fact(t("Rollout", "发布方式"), automatic ? t("automatic", "自动") : t("manual", "手动")),
     rollout && fact(t("Steps", "步骤"), plan(rollout)),
+    calls && fact(t("Calls", "调用设置"), callsText(calls)),
   );
 }
 

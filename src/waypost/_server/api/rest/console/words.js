@@ -26,6 +26,7 @@ const STATES = {
   canary: "金丝雀",
   rejected: "已拒绝",
   split: "分流",
+  calls: "调用设置",
   lost: "已丢失",
   alive: "在线",
   leader: "领导者",
