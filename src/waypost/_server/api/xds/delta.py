@@ -114,6 +114,8 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             if resource is not None:
                 subscription.sent[name] = resource.version
                 if before != resource.version:
+                    if before is not None:
+                        subscription.note_replaced(name)
                     changed.append(resource)
                     size += len(resource.body)
             elif name in subscription.names:

@@ -122,6 +122,8 @@ class SotwStream(XdsStream[_SotwSubscription]):
                     del sent[name]
                     subscription.owes = True
             elif before is None or before.version != resource.version:
+                if before is not None:
+                    subscription.note_replaced(name)
                 changed.append(resource)
                 size += len(resource.body)
                 # Only a full-state response repeats unchanged resources, so only it needs bodies.

@@ -13,12 +13,14 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 import msgspec
 
 from waypost._server.api.xds.names import (
+    GRPC,
     full_resource,
     is_canonical,
     lane_of,
     name_of,
     service_of,
     short_resource,
+    variant_of,
 )
 from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, Kind, Resource
 from waypost.errors import Invalid, Overloaded
@@ -166,6 +168,7 @@ class Subscription(Generic[_Sent]):
         "names",
         "outstanding",
         "owes",
+        "replaced",
         "sent",
         "size",
         "wildcard",
@@ -203,6 +206,8 @@ class Subscription(Generic[_Sent]):
         """The further clusters to remove once the client's routes no longer use them."""
         self.delays_routes = False
         """True if the client has not acknowledged a new cluster to which the routes refer."""
+        self.replaced: dict[str, None] = {}
+        """The changed clusters of Envoy whose endpoints have not been sent again."""
         self._receipts: set[Receipt] = set()
         self._rejected: set[str] = set()
         """The names whose latest response the client has rejected."""
@@ -386,9 +391,14 @@ class Subscription(Generic[_Sent]):
             self._further[service] = current
         self._retired.update((name, None) for name in before if name not in current)
         for name in current:
+            self.dirty[name] = None  # The call settings may have changed.
             if name not in before:
-                self.dirty[name] = None
                 self.delays_routes = True
+
+    def note_replaced(self, name: str) -> None:
+        """Record that the next response replaces a resource that the client has."""
+        if self.kind == CDS and variant_of(name) != GRPC:
+            self.replaced[name] = None
 
     def remove_retired(self) -> None:
         """Recheck the clusters to which the client's routes no longer refer."""
@@ -470,6 +480,8 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         If the result is None and ``due`` is not empty, call this method again.
         """
         clusters, routes = self._subscriptions.get(CDS), self._subscriptions.get(RDS)
+        if clusters and clusters.replaced and not clusters.owes:
+            self._repeat_endpoints(clusters)
         if clusters and clusters.is_idle:
             clusters.delays_routes = False
         for kind in IN_ORDER:
@@ -485,6 +497,19 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         if clusters and (routes is None or routes.is_idle):
             clusters.remove_retired()
         return None
+
+    def _repeat_endpoints(self, clusters: _SubscriptionT) -> None:
+        """Schedule the endpoints of the changed clusters, after those clusters have been sent.
+
+        Envoy holds back a changed cluster, and all later ones, until it gets the endpoints again.
+        """
+        if (endpoints := self.endpoints) is not None:
+            for name in clusters.replaced:
+                if endpoints.sent.pop(name, None) is not None:
+                    endpoints.dirty[name] = None
+        # A client that reconnects subscribes to its endpoints before it acknowledges the clusters.
+        if endpoints is not None or clusters.is_idle:
+            clusters.replaced.clear()
 
     @abstractmethod
     def _compose(self, subscription: _SubscriptionT) -> Response | None:
