@@ -30,10 +30,11 @@ OPEN_CALLS = 1_100
 
 
 class WebProvider:
-    """uvicorn, which responds with its name and scheme unless ``fault`` is "reset" or a status."""
+    """uvicorn, which responds with its name and scheme unless it has a ``fault``."""
 
     def __init__(self, name: str, **options: Any) -> None:
         self.name, self.fault, self.requests = name, "", 0
+        self.host = b""
         (self.port,) = free_ports(1)
         options |= {"interface": "asgi3", "lifespan": "off", "ws": "wsproto", "log_config": None}
         options["proxy_headers"] = False  # Report the scheme of the connection itself.
@@ -44,10 +45,13 @@ class WebProvider:
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         self.requests += 1
+        self.host = dict(scope["headers"])[b"host"]
         await receive()
         if scope["type"] == "websocket":
             await send({"type": "websocket.accept"})
             await send({"type": "websocket.send", "text": (await receive())["text"]})
+        elif self.fault == "hang":
+            await receive()
         elif self.fault == "reset":
             send.__self__.transport.abort()
             await receive()
@@ -55,6 +59,8 @@ class WebProvider:
             await send({"type": "http.response.start", "status": int(self.fault or 200)})
             if scope["path"] == "/slow":
                 await asyncio.sleep(16)  # Envoy's default timeout is 15 s.
+            elif scope["path"] == "/pause":
+                await asyncio.sleep(2)
             elif scope["path"] == "/open":
                 await receive()
             body = f"{self.name} {scope['scheme']}".removesuffix(" http")
@@ -68,10 +74,10 @@ class WebProvider:
 class Gateway(contextlib.ExitStack):
     """Envoy in front of the service ``orders``."""
 
-    def __init__(self, node: Node, directory: Path) -> None:
+    def __init__(self, node: Node, directory: Path, api: str = "DELTA_GRPC") -> None:
         super().__init__()
         self._node = node
-        self.envoy = self.enter_context(Envoy(directory, node.xds, "orders", "DELTA_GRPC"))
+        self.envoy = self.enter_context(Envoy(directory, node.xds, "orders", api))
         self.url = f"http://{self.envoy.address}"
         self.client = self.enter_context(httpx.Client(base_url=self.url, timeout=TIMEOUT_S))
 

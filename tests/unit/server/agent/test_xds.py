@@ -19,6 +19,9 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.agent.test_logins import TOKEN, allow_briefly, expire, through
 from tests.unit.server.api.xds.grpc_client import ports
 from tests.unit.server.api.xds.test_drains import LONG_MS, begin_drain
+from waypost._protocol.call_settings import CallSettings
+from waypost._protocol.commands import Apply
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.identities import Grants
 from waypost._server.agent import forwarding, lookups, xds
@@ -26,7 +29,7 @@ from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.tunnels import NO_TOKEN
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.xds import front, tunnel
-from waypost._server.api.xds.resources import EDS, LDS
+from waypost._server.api.xds.resources import EDS, LDS, RDS
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.listeners import XdsListener
@@ -141,6 +144,24 @@ async def test_stream_uses_its_own_token_or_the_default(
     assert await resolve(agent, "web", token) == set()
     assert await resolve(agent, "db", token) == {2}
     await wait_until(lambda: not tunnels_of(server), "the node has ended the streams")
+
+
+async def test_stream_gets_only_the_call_settings_that_it_may_see(
+    server: LocalServer, agent: RunningAgent
+) -> None:
+    declared = DeclaredService(calls=CallSettings(server_name="shop.invalid"))
+    token = operator_token(server.node.operator_keys[0])
+    async with client_of(agent) as client:
+        await client.request(RDS, "web")
+        await client.request(RDS, "web", response_nonce=(await client.receive()).nonce)
+
+        with using_principal(principal_of(server.node, token, is_local=False)):
+            await server.registry.write([Apply("git", {"web": declared, "db": declared})])
+
+        response = await client.receive()
+        assert b"shop.invalid" in response.resources[0].value
+        await client.request(RDS, "db", response_nonce=response.nonce)
+        assert b"shop.invalid" not in (await client.receive()).resources[0].value
 
 
 async def test_client_that_leaves_causes_no_traceback(

@@ -12,6 +12,7 @@ from waypost._server.api.xds.names import (
 )
 from waypost._server.api.xds.resources import (
     CDS,
+    Assignments,
     FilteredResources,
     Kind,
     Resource,
@@ -61,6 +62,7 @@ class ClientView:
         """Return the resource with this name, or None if the name is invalid."""
         is_grpc_cluster = kind == CDS and variant_of(name) == GRPC and service_of(name)
         if is_grpc_cluster and not any(each in self.client for each in _EJECTING_LIBRARIES):
+            calls = self._source.call_settings(service_of(full_resource(name, self.namespace)))
             # The cluster of a service without instances has no outlier detection.
-            return encode_resource(kind, name, service_of(name))
+            return encode_resource(kind, name, service_of(name), Assignments(calls=calls))
         return self._source.find(kind, name, self.namespace)

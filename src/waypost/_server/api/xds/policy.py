@@ -1,20 +1,21 @@
-"""The timeouts, retries, ejections, protocols and limits that xDS clients apply to their calls.
+"""The balancing, ejections, protocols and limits of clusters. ``route_policy`` has the rest.
 
-The policy follows the Python client as far as a client can apply it safely. It is the same for all
-services, because Envoy drains the connections of a cluster whenever the cluster changes.
+The policy follows the Python client as far as a client can apply it safely. Envoy's does not depend
+on the instances, because Envoy drains the connections of a cluster whenever the cluster changes.
 
 A client rejects a whole response because of one field. grpc-go and grpc-java reject some fields
 that Envoy needs, so proxyless gRPC clients have their own routes and clusters. No resource names a
 file or a secret, which a client might lack.
 
-See gRFC A32 (limits), A44 (retries) and A50 (outliers), and Envoy's v3 API.
+See gRFC A32 (limits), A42 (ring hash) and A50 (outliers), and Envoy's v3 API.
 """
 
 from typing import Final
 
 from waypost._balance.outliers import EJECTED_NS, EJECTED_NS_MAX
-from waypost._protocol.http_methods import IDEMPOTENT_METHODS
-from waypost._server.api.xds.names import GRPC, HTTP1, HTTP2, Variant
+from waypost._protocol.call_settings import CallSettings, PolicyName
+from waypost._server.api.xds.names import HTTP1, Variant
+from waypost._server.api.xds.route_policy import grpc_hash_policy
 from waypost._server.api.xds.schema import Message, class_of, duration, pack
 
 CONNECT_TIMEOUT_S: Final = 5
@@ -26,10 +27,6 @@ uvicorn and Node close theirs after 5 s, and a request that crosses the closing 
 """
 _UNLIMITED: Final = 2**31 - 1
 """Replaces the default limit of 1,024 calls. Every client's integers can hold the value."""
-_RETRIES: Final = 2
-"""The maximum number of retries per request, as in the Python client."""
-_PICKS_PER_RETRY: Final = 20
-"""How often a retry picks again to find another instance, which may have only a small share."""
 _RETRY_PERCENT: Final = 20
 """The share of the open requests that may be retries. It matches Envoy's default."""
 _RETRIES_OPEN_MIN: Final = 16
@@ -53,56 +50,32 @@ _EJECTED_PERCENT_MAX: Final = 33
 """The share of the instances that may be ejected. A general overload must not halve a service."""
 _SERVER_NAME_CHARS_MAX: Final = 255
 """The longest TLS server name that Envoy accepts."""
+_RING_SIZE: Final = 4_096
+"""The entries of a hash ring, as in gRPC's limit. Uneven weights could cost Envoy 8 million."""
 
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _TLS_CONTEXT: Final = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
-_OTHER_HOST: Final = "envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate"
 _USES_TLS: Final = class_of("google.protobuf.Struct")()
 _USES_TLS["tls"] = True
 
 TLS_METADATA: Final[Message] = {"filter_metadata": {"envoy.transport_socket_match": _USES_TLS}}
 """The metadata that makes Envoy connect to an endpoint with TLS."""
 
-
-def _forwarding(retry_on: str) -> Message:
-    return {
-        # The default of 15 s includes the body. Callers have their own timeouts.
-        "timeout": duration(0),
-        "upgrade_configs": [{"upgrade_type": "websocket"}],
-        "retry_policy": {
-            "retry_on": retry_on,
-            "num_retries": {"value": _RETRIES},
-            "retry_host_predicate": [{"name": "other", "typed_config": pack(_OTHER_HOST, {})}],
-            "host_selection_retry_max_attempts": _PICKS_PER_RETRY,
-        },
-    }
-
-
-_SENT_ONCE: Final = _forwarding("connect-failure,refused-stream,reset-before-request")
-# No status is retried. Envoy's budget limits only concurrent retries, so each proxy with few open
-# requests would triple its load on a service that responds with 503.
-_REPEATABLE: Final = _forwarding("connect-failure,refused-stream,reset")
-_IS_GRPC: Final = {"name": "content-type", "string_match": {"prefix": "application/grpc"}}
-_IS_IDEMPOTENT: Final = {
-    "name": ":method",
-    "string_match": {"safe_regex": {"regex": "|".join(sorted(IDEMPOTENT_METHODS))}},
+_RING_HASH: Final[Message] = {
+    "lb_policy": "RING_HASH",
+    "ring_hash_lb_config": {
+        "minimum_ring_size": {"value": _RING_SIZE},
+        "maximum_ring_size": {"value": _RING_SIZE},
+    },
 }
-_HAS_KEY: Final = {"name": "idempotency-key", "present_match": True}
-
-Routes = tuple[tuple[list[Message], Variant, Message], ...]
-"""The headers to match, the variant of the cluster and the action of each route, in order."""
-
-ENVOY_ROUTES: Final[Routes] = (
-    ([_IS_GRPC], HTTP2, _SENT_ONCE),
-    ([_IS_IDEMPOTENT], HTTP1, _REPEATABLE),
-    ([_HAS_KEY], HTTP1, _REPEATABLE),
-    ([], HTTP1, _SENT_ONCE),
-)
-"""Envoy's routes. The request decides the protocol, because few instances declare theirs."""
-
-# gRPC already repeats a call that no server has seen. A retry policy would repeat other calls too,
-# although their methods may not be idempotent, and xDS cannot give gRPC a budget.
-GRPC_ROUTES: Final[Routes] = (([], GRPC, {}),)
+_LOCALITY_FIRST: Final[Message] = {"common_lb_config": {"locality_weighted_lb_config": {}}}
+"""Keeps the shares of versions under a policy that ignores or adjusts the weights of endpoints."""
+_ENVOY_BALANCING: Final[dict[PolicyName | None, Message]] = {
+    "affinity": _RING_HASH,
+    "least_response_time": {"lb_policy": "LEAST_REQUEST", **_LOCALITY_FIRST},
+    "random": {"lb_policy": "RANDOM", **_LOCALITY_FIRST},
+}
+"""The fields for the policies that differ from weighted round robin."""
 
 _FAILING_OUTLIERS: Final[Message] = {
     "interval": duration(_JUDGED_S),
@@ -119,17 +92,18 @@ _FAILING_OUTLIERS: Final[Message] = {
 }
 
 
-def grpc_cluster_policy(*, has_peers: bool) -> Message:
+def grpc_cluster_policy(calls: CallSettings, *, has_peers: bool) -> Message:
     """Return the policy fields of a cluster for proxyless gRPC clients.
 
     gRPC would fail every call if the only instance were ejected. Omitting the outlier detection
     also ends an earlier ejection of that instance.
     """
     limits = {"circuit_breakers": {"thresholds": [{"max_requests": {"value": _UNLIMITED}}]}}
-    return {**limits, "outlier_detection": _FAILING_OUTLIERS} if has_peers else limits
+    fields: Message = {**limits, **_RING_HASH} if grpc_hash_policy(calls) else limits
+    return {**fields, "outlier_detection": _FAILING_OUTLIERS} if has_peers else fields
 
 
-def envoy_cluster_policy(variant: Variant, server_name: str) -> Message:
+def envoy_cluster_policy(calls: CallSettings, variant: Variant, name: str) -> Message:
     """Return the policy fields of one of Envoy's clusters.
 
     Envoy's default panic threshold stays in place. It ignores all ejections once they cover more
@@ -141,7 +115,8 @@ def envoy_cluster_policy(variant: Variant, server_name: str) -> Message:
             "explicit_http_config": {"http_protocol_options": {}},
             "common_http_protocol_options": {"idle_timeout": duration(_IDLE_CONNECTION_S)},
         }
-    tls = pack(_TLS_CONTEXT, {"sni": server_name[:_SERVER_NAME_CHARS_MAX]})
+    # Envoy refuses to match the name in a certificate without a file of trusted authorities.
+    tls = pack(_TLS_CONTEXT, {"sni": calls.server_name or name[:_SERVER_NAME_CHARS_MAX]})
     limits = {
         "max_connections": {"value": _UNLIMITED},
         "max_pending_requests": {"value": _UNLIMITED},
@@ -152,6 +127,7 @@ def envoy_cluster_policy(variant: Variant, server_name: str) -> Message:
         },
     }
     return {
+        **_ENVOY_BALANCING.get(calls.policy, {}),
         "connect_timeout": duration(CONNECT_TIMEOUT_S),
         "typed_extension_protocol_options": {_HTTP_OPTIONS: pack(_HTTP_OPTIONS, protocol)},
         "transport_socket_matches": [

@@ -1,7 +1,7 @@
 """Encode and cache the listener, route, cluster and endpoint resources of a service.
 
-The listener and Envoy's clusters depend only on the service name, and the endpoints depend on the
-instances and the split. Each lane also has routes and clusters. Each
+The listener depends only on the service name, the routes and clusters also on the call settings,
+and the endpoints on the instances and the split. Each lane also has routes and clusters. Each
 resource is encoded once for all streams and cached until its service changes. Its version is a hash
 of its content, so it is the same on every node.
 
@@ -18,14 +18,16 @@ protocol specification.
 import asyncio
 import hashlib
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from operator import attrgetter
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol import lane_patterns
 from waypost._protocol.baggage import BAGGAGE_HEADER
+from waypost._protocol.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.name_caches import name_cache
 from waypost._protocol.routing import RoutingRule
 from waypost._server.api.xds import policy
@@ -49,6 +51,7 @@ from waypost._server.api.xds.names import (
     short_resource,
     variant_of,
 )
+from waypost._server.api.xds.route_policy import envoy_routes, grpc_hash_policy, grpc_routes
 from waypost._server.api.xds.schema import ANY, TYPE_PREFIX, Message, class_of, encode, pack
 from waypost._server.catalog.lanes import LANES_PER_SERVICE_MAX
 from waypost._server.registry.reads.catalog_reader import CatalogReader
@@ -125,6 +128,9 @@ class Assignments(msgspec.Struct, frozen=True):
     """The lanes that the routes refer to."""
     grpc_localities: tuple[bytes, ...] = ()
     """The localities for gRPC calls, if an instance has another port for them."""
+    ring_localities: tuple[bytes, ...] = ()
+    """The localities for proxyless gRPC, if it uses ring hash."""
+    calls: CallSettings = NO_CALL_SETTINGS
 
 
 _EMPTY: Final = Assignments()
@@ -158,12 +164,16 @@ def _routes(name: str, service: ServiceName, assignments: Assignments) -> Messag
         # A broken lane further down can fail these calls, so Envoy's log must identify them. gRPC
         # reports by cluster, and a second cluster would double its connections.
         targets.append((lane_patterns.ANY_LANE, "", MARKED_SUFFIX))
+    routes_of = grpc_routes if is_grpc else envoy_routes
+    ordinary = routes_of(assignments.calls)
+    # A route for each glob in each lane could make thousands of routes.
+    in_lane = routes_of(replace(assignments.calls, idempotent=())) if assignments.lanes else []
     routes: list[Message] = []
     for pattern, lane, suffix in (*targets, ("", default, "")):
         mark = {"name": BAGGAGE_HEADER, "string_match": {"safe_regex": {"regex": pattern}}}
-        for headers, variant, action in policy.GRPC_ROUTES if is_grpc else policy.ENVOY_ROUTES:
+        for path, headers, variant, action in ordinary if lane == default else in_lane:
             cluster = name_of(service, lane, variant)
-            match = {"prefix": "", "headers": [mark, *headers] if pattern else headers}
+            match = {**path, "headers": [mark, *headers] if pattern else headers}
             route = {"cluster": cluster, **action}
             # Only the route's name shows for which cluster Envoy has found no instance.
             routes.append({"name": ROUTE_PREFIX + cluster + suffix, "match": match, "route": route})
@@ -178,10 +188,10 @@ def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Messa
     if variant == GRPC:
         fields: Message = {
             "lrs_server": _SAME_SERVER,  # Makes gRPC send load reports.
-            **policy.grpc_cluster_policy(has_peers=assignments.has_peers),
+            **policy.grpc_cluster_policy(assignments.calls, has_peers=assignments.has_peers),
         }
     else:
-        fields = policy.envoy_cluster_policy(variant, name_of(service))
+        fields = policy.envoy_cluster_policy(assignments.calls, variant, name_of(service))
     return {
         "name": name,
         "type": "EDS",
@@ -193,20 +203,44 @@ def _cluster(name: str, service: ServiceName, assignments: Assignments) -> Messa
 
 def _assignment(name: str, _: ServiceName, assignments: Assignments) -> Message:
     for_grpc = () if variant_of(name) == HTTP1 else assignments.grpc_localities
+    if variant_of(name) == GRPC:
+        for_grpc = assignments.ring_localities or for_grpc
     return {"cluster_name": name, "endpoints": for_grpc or assignments.localities}
 
 
-def assignments_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[Assignments]:
+def assignments_of(
+    records: Iterable[Record], rule: RoutingRule | None, calls: CallSettings = NO_CALL_SETTINGS
+) -> Steps[Assignments]:
     """Encode the localities of a service or a lane."""
     usable = yield from localities_of(records, rule)
     has_peers = sum(len(each.endpoints) for each in usable) > 1
     for_grpc: tuple[bytes, ...] = ()
     if any(any(map(attrgetter("for_grpc"), each.endpoints)) for each in usable):
         for_grpc = yield from _localities(usable, is_grpc=True)
-    return Assignments((yield from _localities(usable)), has_peers, grpc_localities=for_grpc)
+    for_ring = yield from _localities(_ring_localities(usable) if grpc_hash_policy(calls) else ())
+    localities = yield from _localities(usable)
+    return Assignments(localities, has_peers, grpc_localities=for_grpc, ring_localities=for_ring)
 
 
-def _localities(localities: list[Locality], *, is_grpc: bool = False) -> Steps[tuple[bytes, ...]]:
+def _ring_localities(localities: list[Locality]) -> Iterator[Locality]:
+    """Move each endpoint's weight to a locality of its own.
+
+    For ring hash, grpcio and grpc-js multiply the weights of an endpoint and its locality, which
+    squares the shares and can overflow. Go and Java normalize them first. All agree on this form.
+    """
+    for locality in localities:
+        for each in locality.endpoints:
+            yield replace(
+                locality,
+                sub_zone=f"{locality.sub_zone}@{each.host}:{each.port}",
+                weight=each.weight,
+                endpoints=(replace(each.for_grpc or each, weight=1),),
+            )
+
+
+def _localities(
+    localities: Iterable[Locality], *, is_grpc: bool = False
+) -> Steps[tuple[bytes, ...]]:
     """Encode the entries of a ``ClusterLoadAssignment``'s ``endpoints`` field."""
     encoded: list[bytes] = []
     for locality in localities:
@@ -299,7 +333,8 @@ class ResourceCache:
                 is_needed = not before or self.is_outdated(kind, name)
                 if self._prepared.get(source) is before and is_needed:
                     revision = catalog.service_revision(source)
-                    steps = assignments_of(catalog.records(source), catalog.routing(source))
+                    rule, calls = catalog.routing(source), catalog.call_settings(source)
+                    steps = assignments_of(catalog.records(source), rule, calls)
                     self._prepared[source] = revision, await in_slices(steps)
         self.find(kind, requested, namespace)
 
@@ -339,14 +374,20 @@ class ResourceCache:
         # names.
         if not self._is_known(service):
             self._prepared.pop(service, None)
-            return encode_resource(kind, requested, spelling)
+            return encode_resource(
+                kind, requested, spelling, Assignments(calls=self.call_settings(service))
+            )
         cached = self._cache.setdefault(service, {})
         found = cached.get((kind, requested, spelling))
         if found is None:
-            found = encode_resource(kind, requested, spelling, self._assignments(kind, name))
+            assignments = replace(self._assignments(kind, name), calls=self.call_settings(service))
+            found = encode_resource(kind, requested, spelling, assignments)
             if len(cached) < _NAMES_PER_SERVICE_MAX and not self.is_outdated(kind, name):
                 cached[kind, requested, spelling] = found
         return found
+
+    def call_settings(self, service: ServiceName) -> CallSettings:
+        return self._catalog().call_settings(service)
 
     def awaits_site(self, name: str) -> bool:
         """Return True if the endpoints are unknown until a remote site has been copied."""
@@ -365,7 +406,8 @@ class ResourceCache:
         if service not in self._current:
             records = (catalog.service(service) or {}).values()
             self._warn_unreachable(service, [record.instance.host for record in records])
-            self._current[service] = at_once(assignments_of(records, catalog.routing(service)))
+            rule, calls = catalog.routing(service), catalog.call_settings(service)
+            self._current[service] = at_once(assignments_of(records, rule, calls))
         return self._current[service]
 
     def further_clusters(self, service: ServiceName) -> list[str]:
@@ -443,6 +485,11 @@ class FilteredResources:
         if service and not self._catalog().shows(service):
             return encode_resource(kind, name, _spelling_of(kind, name, namespace))
         return self._whole.find(kind, name, namespace)
+
+    def call_settings(self, service: ServiceName) -> CallSettings:
+        """Return a service's call settings, or none if the principal may not see the service."""
+        is_shown = self._catalog().shows(service)
+        return self._whole.call_settings(service) if is_shown else NO_CALL_SETTINGS
 
     def further_clusters(self, service: ServiceName) -> list[str]:
         """Return the names of Envoy's clusters for a service, except for the plain name."""
