@@ -63,7 +63,6 @@ from waypost._protocol.concealed import conceal
 from waypost._protocol.destinations import destination_of, full_host_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations.httpx._deferred_context import DeferredContext
 from waypost.integrations.httpx._transports import classify_httpx_error, timeouts_of_attempt
@@ -655,7 +654,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         if step is self._chosen or not isinstance(step, TrackedEndpoint):
             return step
         # A provider's own URL decides the scheme, so failing over could downgrade the request.
-        is_downgrade = self.needs_tls and not declares_tls(step.instance)
+        is_downgrade = self.needs_tls and not url_of(step.instance).startswith("https:")
         return step if self._may_fail_over and not is_downgrade else None
 
 

@@ -219,8 +219,8 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
             )
         return ""
 
-    def eject(self, why: str, now_ns: int, jitter: float) -> None:
-        """Eject an instance.
+    def eject(self, why: str, now_ns: int, jitter: float) -> int:
+        """Eject the instance, and return the time at which it returns.
 
         ``jitter`` is a random number from 0 to 1 that lengthens the ejection slightly, so that
         consumers do not all resume calling the instance at the same time.
@@ -232,6 +232,7 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         self.why = why
         # Reset the failure rate, or old failures would count when the instance returns.
         self.failure_rate = 0.0
+        return self.returns_ns
 
     def cancel(self) -> None:
         self.ejected_ns = self.returns_ns = 0

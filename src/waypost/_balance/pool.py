@@ -386,8 +386,7 @@ class ServicePool:
             pause_ns = len(self.endpoints) * _SHARING_PAUSE_NS
             self._due_ns = min(self._due_ns, self._shared_ns + pause_ns)
         if why and endpoint.ejection.returns_ns <= now_ns:
-            endpoint.ejection.eject(why, now_ns, self._random())
-            endpoint.joined_ns = endpoint.ejection.returns_ns
+            endpoint.joined_ns = endpoint.ejection.eject(why, now_ns, self._random())
             self._share_out(now_ns)
             self.on_ejected(endpoint)
         elif endpoint.is_out and self._have_all_left_failed(endpoint, now_ns):

@@ -158,7 +158,7 @@ def _without_instance(call: CallState, service: ServiceState, now_s: float) -> R
         lost_s = service.first_wait_s if service.instance_ids else service.emptied_s
         if not call.wait_s or now_s - lost_s > RECENT_S:
             return NO_OTHER_INSTANCE
-        if now_s - service.first_wait_s >= call.wait_s:
+        if now_s + SHORTEST_S >= service.first_wait_s + call.wait_s:
             return Return("an earlier wait for an instance has expired")
     # The attempt after the wait needs some time too.
     left_s = min(call.wait_s - call.waited_s, call.ends_s - now_s - POLL_S)

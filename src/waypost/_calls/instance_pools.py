@@ -97,7 +97,7 @@ class InstancePools(Generic[_P]):
         name: str,
         port: WantedPort,
         needs_tls: bool,
-        server_name: str,
+        server_name: str = "",
     ) -> _P:
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
         instance = endpoint.record.instance

@@ -9,8 +9,7 @@ from urllib.parse import urlsplit
 
 from waypost._balance import TrackedEndpoint
 from waypost._balance.pool import ServicePool
-from waypost._protocol.destinations import Destination
-from waypost._protocol.schemes import declares_tls
+from waypost._protocol.destinations import Destination, offers_tls
 
 
 class TlsPicker:
@@ -28,7 +27,7 @@ class TlsPicker:
         endpoints, undeclared = self._cached
         if endpoints is not pool.endpoints:
             endpoints = pool.endpoints
-            undeclared = frozenset(each.id for each in endpoints if not declares_tls(each.instance))
+            undeclared = frozenset(each.id for each in endpoints if not offers_tls(each.instance))
             self._cached = endpoints, undeclared
         return undeclared if len(undeclared) < len(endpoints) else frozenset()
 

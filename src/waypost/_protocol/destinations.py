@@ -65,6 +65,11 @@ def destination_of(
     return Destination(host, port, False, name, authority, True)
 
 
+def offers_tls(instance: Instance) -> bool:
+    """Return True if the instance declares TLS for its main port, or has a port for HTTPS."""
+    return _port_of(instance, None, needs_tls=True)[1]
+
+
 def _port_of(instance: Instance, wanted: WantedPort, needs_tls: bool) -> tuple[int, bool]:
     """Return a port and whether it declares TLS, by its name or else like the main port."""
     ports = instance.ports

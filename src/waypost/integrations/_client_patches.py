@@ -15,7 +15,7 @@
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
-from waypost.integrations._patches import TooOldError
+from waypost.integrations._patches import UnsupportedVersionError
 
 if TYPE_CHECKING:
     from waypost._calls.balancer import Balancer
@@ -48,7 +48,7 @@ def with_method(base: Any, name: str, method: Any) -> Any:
     return type(base.__name__, (base,), {name: method})
 
 
-def is_older(library: Any, oldest: tuple[int, ...]) -> bool:
+def _is_older(library: Any, oldest: tuple[int, ...]) -> bool:
     """Compare a library's version. A part such as "0rc1" counts as 0."""
     parts = library.__version__.split(".")
     return tuple(int(part) if part.isdigit() else 0 for part in parts) < oldest
@@ -56,9 +56,9 @@ def is_older(library: Any, oldest: tuple[int, ...]) -> bool:
 
 def require(library: Any, oldest: tuple[int, ...]) -> None:
     """Raise an error if a library is older than its extra in ``pyproject.toml`` allows."""
-    if is_older(library, oldest):
+    if _is_older(library, oldest):
         name, version = library.__name__, ".".join(map(str, oldest))
-        raise TooOldError(
+        raise UnsupportedVersionError(
             f"{name} {library.__version__} is too old to call hosts that end in .waypost. If the "
             f'program needs such calls, run: pip install "{name}>={version}"'
         )

@@ -57,8 +57,8 @@ _patches: dict[str, dict[str, tuple[object, ...]]] = {}
 """The arguments of each patch of each library."""
 
 
-class TooOldError(Exception):
-    """A patch needs a newer library. The message is the complete warning."""
+class UnsupportedVersionError(Exception):
+    """A patch does not support this library. The message is the complete warning."""
 
 
 def install_on_import(library: str, patch: str, *arguments: object) -> None:
@@ -89,7 +89,7 @@ def warn(message: str) -> None:
 def _install(library: str, patch: str, module: ModuleType) -> None:
     try:
         import_module(f"waypost.integrations.{patch}").install(module, *_patches[library][patch])
-    except TooOldError as error:
+    except UnsupportedVersionError as error:
         warn(str(error))
     except Exception as error:  # noqa: BLE001
         warn(

@@ -9,16 +9,18 @@ from urllib.parse import urlsplit
 from waypost.integrations._client_patches import (
     POOLS,
     balancer_for,
-    is_older,
     is_service,
     require,
     with_method,
 )
-from waypost.integrations.urllib3._client_patch import OLDEST_URLLIB3
+from waypost.integrations._patches import UnsupportedVersionError
+from waypost.integrations.urllib3._client_patch import require_supported
 
 
 def install(module: Any, registry: Any) -> None:
-    if is_older(sys.modules["urllib3"], OLDEST_URLLIB3):
+    try:
+        require_supported(sys.modules["urllib3"])
+    except UnsupportedVersionError:
         return  # The patch for urllib3 logs the warning.
     require(module, (2, 32, 3))
     kind = module.adapters.HTTPAdapter

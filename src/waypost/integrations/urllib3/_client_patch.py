@@ -1,15 +1,25 @@
 """Patches urllib3's connection pools, because SDKs such as botocore call them directly."""
 
 from functools import partial, wraps
-from typing import Any, Final
+from typing import Any
 
 from waypost.integrations._client_patches import POOLS, balancer_for, is_service, require
+from waypost.integrations._patches import UnsupportedVersionError
 
-OLDEST_URLLIB3: Final = 2, 0, 2
+
+def require_supported(module: Any) -> None:
+    """Raise ``UnsupportedVersionError`` if urllib3 is too old, or a fork has replaced it."""
+    require(module, (2, 0, 2))
+    if hasattr(module, "backend"):  # Only the fork has this module, instead of ``http.client``.
+        raise UnsupportedVersionError(
+            f"Waypost cannot instrument this version of urllib3 ({module.__version__}), so urllib3 "
+            "and requests cannot call hosts that end in .waypost. urllib3-future, which niquests "
+            "installs, has replaced it. If the program needs such calls, set URLLIB3_NO_OVERRIDE=1."
+        )
 
 
 def install(module: Any, registry: Any) -> None:
-    require(module, OLDEST_URLLIB3)
+    require_supported(module)
     kind, manager, proxy = module.HTTPConnectionPool, module.PoolManager, module.ProxyManager
     plain_urlopen, plain_close = kind.urlopen, kind.close
     plain_new_pool, through_proxy = manager._new_pool, proxy.connection_from_host

@@ -46,6 +46,7 @@ def use_pools(manager: Any, **by_scheme: Any) -> bool:
         (urllib3.HTTPConnectionPool, "HTTPConnectionPool.ConnectionCls"),
         (urllib3.HTTPConnectionPool, "HTTPConnectionPool._new_conn"),
         (PlainConnection, "HTTPConnection._new_conn"),
+        (PlainConnection, "HTTPConnection._send_output"),  # urllib3-future lacks ``http.client``.
     ):
         if not hasattr(owner, name.partition(".")[2]):
             warn_of_missing(
