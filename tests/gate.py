@@ -33,6 +33,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_frozen_program_falls_silent[uvicorn]",
     ),
     "interop/libraries/test_clients_under_run.py": (),
+    "system/integrations/test_call_settings.py": (),
+    "system/integrations/test_scenarios.py": ("test_all_adapters_follow_the_rule",),
     "system/integrations/test_lanes.py": (
         "test_hook_registers_in_its_lane_and_marks_each_request[uwsgi]",
     ),

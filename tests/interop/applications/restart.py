@@ -1,5 +1,7 @@
 """Restarts two replicas of a server in turn, while ``caller.py`` calls them by name.
 
+For the kind "sessions", it runs the ``client.py`` in its directory against both replicas instead.
+
 The three nodes of a secured cluster, the replicas and the caller each have their own machine.
 """
 
@@ -45,6 +47,20 @@ class Application:
             path = f"traffic/{self._service}"
             wait_for(lambda: self._get(path).get("providers"), "the servers report their traffic")
         print(f"All {_wait_for_calls(caller)} calls to {self._service} succeeded.")
+
+    def check_sessions(self, client: str) -> None:
+        """Run a client's sessions in several processes, with one replica for each process."""
+        for machine in REPLICAS:
+            self._start_replica(machine)
+        file = self._hosts.directory / "calls.toml"
+        settings = 'policy = "affinity"\nkey = "caller"\n'
+        file.write_text(f'source = "shop"\n[services.{self._service}.calls]\n{settings}')
+        self._registry.run("apply", str(file))
+        login = self._registry.allow("caller", "--resolve", self._service)
+        for _ in range(5):
+            caller = self._run("caller", login, "--", sys.executable, client, "10")
+            assert caller.wait(START_TIMEOUT_S).out.split() == ["A"] * 10, caller
+        print(f"All 50 sessions with {self._service} succeeded.")
 
     def _get(self, path: str) -> Any:
         return self._registry.api(path) or {}
@@ -94,7 +110,11 @@ def main() -> None:
         Network([*NODES, *REPLICAS, "caller"]) as network,
         Hosts(network, Path(directory)) as hosts,
     ):
-        Application(hosts, service, command).check(has_hook=kind == "hook")
+        application = Application(hosts, service, command)
+        if kind == "sessions":
+            application.check_sessions("client.py")
+        else:
+            application.check(has_hook=kind == "hook")
 
 
 if __name__ == "__main__":

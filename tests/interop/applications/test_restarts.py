@@ -21,7 +21,7 @@ def install(monkeypatch: pytest.MonkeyPatch, requirement: str) -> None:
 
 
 def restart(directory: Path, service: str, kind: str, *arguments: str) -> None:
-    """Run ``restart.py``. ``kind`` is "hook" or "wrapper", and the rest goes to ``waypost run``."""
+    """Run ``restart.py``. ``kind`` is "hook", "wrapper" or "sessions". ``run`` gets the rest."""
     result = run_in_namespace(f"{__package__}.restart", directory, service, kind, *arguments)
     print(result.out)
     assert result.code == 0

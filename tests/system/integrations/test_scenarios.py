@@ -1,14 +1,20 @@
 """One table of scenarios for every client adapter, which compares calls by name and by address.
 
-The table checks two rules. While all instances are healthy, a call by name succeeds whenever the
-same call by address would. A request that is not idempotent is never sent twice.
+All adapters must send the same number of requests. A call by name either recovers, or ends as the
+same call by address does. The settings come from the service's declaration in a real registry.
 """
 
 import asyncio
 import socket
+import urllib.error
+import urllib.request
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from itertools import product
+from math import inf
 from typing import Any, Literal, NamedTuple
 
 import grpc
@@ -17,22 +23,31 @@ from aiohttp import web
 from google.protobuf import descriptor_pb2, descriptor_pool
 
 import waypost
-from tests.support.callers import CALLERS, caller
+from tests.support.callers import CALLERS, Response, caller
+from tests.support.nodes import LocalServer
 from tests.support.replicas import CLOSE_DELAY_S
+from tests.support.waiting import wait_until
+from waypost._calls.balancer import _shared
+from waypost._protocol.call_settings import CallSettings
+from waypost._protocol.commands import Apply
+from waypost._protocol.configuration import ConfigurationRequest
+from waypost._protocol.declarations import DeclaredService
+from waypost.integrations._urllib.client_patch import install
 
-ADAPTERS = (*CALLERS, "grpc", "grpc.aio")
-SLOW_S = 1.3
-"""The duration of a slow response, which exceeds the default hedge delay of one second."""
+ADAPTERS = (*CALLERS, "urllib", "simple", "grpc", "grpc.aio")
+LIMIT_MS = 2_000
+"""A time limit within which an instance responds, even on a busy machine."""
+SLOW_S = 1.25 * LIMIT_MS / 1000
 
 Behavior = Literal[
-    "responds", "slow", "streams", "not found", "conflict", "overloaded", "fails", "breaks", "hangs"
+    "responds", "slow", "streams", "pauses", "not found", "overloaded", "fails", "breaks", "hangs"
 ]
+STREAMS = ("streams", "pauses", "breaks")
 Kind = Literal["read", "idempotent write", "write"]
 METHODS = {"read": "GET", "idempotent write": "PUT", "write": "POST"}
-STATUSES = {"not found": 404, "conflict": 409, "overloaded": 429, "fails": 500}
+STATUSES = {"not found": 404, "overloaded": 429, "fails": 500}
 CODES = {
     "not found": grpc.StatusCode.NOT_FOUND,
-    "conflict": grpc.StatusCode.ABORTED,
     "overloaded": grpc.StatusCode.RESOURCE_EXHAUSTED,
     "fails": grpc.StatusCode.INTERNAL,
     "breaks": grpc.StatusCode.UNAVAILABLE,
@@ -46,38 +61,58 @@ class Scenario(NamedTuple):
     """The behavior of the instance that receives the first request."""
     later: Behavior = "responds"
     requests: int = 1
-    """The number of requests that the call by name may send."""
+    """The number of requests that the call by name sends."""
     recovers: bool = False
     """Whether another instance completes the call. Otherwise, it ends as it does by address."""
     timeout_s: float = 30
-    has_dead_instances: bool = False
+    calls: dict[str, Any] | None = None
+    """The fields of the service's ``CallSettings``."""
+    instances: int = 3
+    dead: int = 0
+    """The number of further instances that refuse connections."""
+    gap: Literal["", "refuses", "leaves"] = ""
+    """How the instances are missing until the call has begun to wait."""
 
 
+ATTEMPT = {"attempt_timeout_ms": LIMIT_MS}
+PATIENT = {"wait_ms": 30_000}
 SCENARIOS = {
     "read": Scenario("read", "responds"),
     "write": Scenario("write", "responds"),
     "stream": Scenario("write", "streams"),
-    "slow read": Scenario("read", "slow", "slow", requests=2),
-    "slow idempotent write": Scenario("idempotent write", "slow", "conflict"),
-    "slow write": Scenario("write", "slow"),
-    "hedge meets a conflict": Scenario("read", "slow", "conflict", requests=2),
-    "hedge meets a failure": Scenario("read", "slow", "fails", requests=3),
-    "hedge meets an overload": Scenario("read", "slow", "overloaded", requests=3),
-    "hedge hangs": Scenario("read", "slow", "hangs", requests=2),
     "client error": Scenario("read", "not found"),
+    # A request that no application has seen goes to another instance.
+    "dead instances": Scenario("write", "responds", dead=9, calls={"max_attempts": 1}),
+    "dead instances, stream": Scenario("write", "streams", dead=9),
+    # Only an idempotent request is repeated.
     "one overloaded, read": Scenario("read", "overloaded", requests=2, recovers=True),
     "one overloaded, write": Scenario("write", "overloaded"),
     "all overloaded": Scenario("read", "overloaded", "overloaded", requests=3),
-    "one fails, read": Scenario("read", "fails", requests=2, recovers=True),
+    "one fails, idempotent": Scenario("idempotent write", "fails", requests=2, recovers=True),
     "one fails, write": Scenario("write", "fails"),
-    "all fail": Scenario("read", "fails", "fails", requests=3),
-    "stream breaks": Scenario("write", "breaks"),
-    "one hangs, read": Scenario("read", "hangs", requests=2, recovers=True, timeout_s=5),
-    "one hangs, idempotent write": Scenario(
-        "idempotent write", "hangs", requests=2, recovers=True, timeout_s=5
+    "one fails, declared": Scenario(
+        "write", "fails", requests=2, recovers=True, calls={"idempotent": ("POST /", "/*/POST")}
     ),
-    "one hangs, write": Scenario("write", "hangs", timeout_s=5),
-    "dead instances, write": Scenario("write", "responds", has_dead_instances=True),
+    "one fails, one attempt": Scenario("read", "fails", calls={"max_attempts": 1}),
+    "all fail": Scenario("read", "fails", "fails", requests=3, instances=4),
+    "stream breaks": Scenario("write", "breaks"),
+    # The caller's own timeout ends the call.
+    "slow read": Scenario("read", "slow"),
+    "hangs": Scenario("idempotent write", "hangs", timeout_s=2),
+    "hangs, attempt timeout": Scenario("read", "hangs", requests=2, recovers=True, calls=ATTEMPT),
+    "hangs, attempt timeout, write": Scenario("write", "hangs", calls=ATTEMPT, timeout_s=4),
+    "all hang": Scenario("read", "hangs", "hangs", 2, timeout_s=3.9, calls=ATTEMPT, instances=5),
+    "slow, deadline": Scenario("read", "hangs", timeout_s=3_600, calls={"deadline_ms": LIMIT_MS}),
+    "stream pauses": Scenario("write", "pauses", calls=ATTEMPT | {"deadline_ms": LIMIT_MS}),
+    # A call waits for the next instance.
+    **{
+        f"only instance {gap}, {first}": Scenario(
+            "write", first, recovers=True, calls=PATIENT, instances=1, gap=gap
+        )
+        for gap in ("refuses", "leaves")
+        for first in ("responds", "streams")
+    },
+    "outage": Scenario("write", "hangs", requests=0, calls={"wait_ms": 300}, instances=0, dead=1),
 }
 
 
@@ -93,11 +128,11 @@ def grpc_methods_declare_their_idempotency() -> None:
 
 
 class Instances:
-    """Three instances whose behavior depends on the instance and on the requests so far."""
+    """Instances whose behavior depends on the instance and on the requests so far."""
 
     def __init__(self, behavior: Callable[[int, int], Behavior]) -> None:
         self._behavior = behavior
-        self.ports: list[int] = []
+        self.hosts: set[str] = set()
         self.requests: Counter[int] = Counter()
         """The number of requests by the index of the instance."""
 
@@ -107,16 +142,17 @@ class Instances:
         await asyncio.sleep({"slow": SLOW_S, "hangs": 60}.get(behavior, 0))
         return behavior
 
-    async def start_http(self, stack: AsyncExitStack, index: int) -> None:
+    async def start_http(self, stack: AsyncExitStack, index: int, port: int) -> None:
         async def handle(request: web.BaseRequest) -> web.StreamResponse:
             await request.read()
+            self.hosts.add(request.host)
             behavior = await self._receive(index)
-            if behavior not in ("streams", "breaks"):
+            if behavior not in STREAMS:
                 return web.Response(status=STATUSES.get(behavior, 200), text=SUCCESS)
             response = web.StreamResponse()
             await response.prepare(request)
             await response.write(SUCCESS[:2].encode())
-            await asyncio.sleep(CLOSE_DELAY_S)
+            await asyncio.sleep(SLOW_S if behavior == "pauses" else CLOSE_DELAY_S)
             if behavior == "breaks" and request.transport is not None:
                 request.transport.close()
             else:
@@ -126,13 +162,13 @@ class Instances:
         runner = web.ServerRunner(web.Server(handle, handler_cancellation=True), shutdown_timeout=1)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        self.ports.append(runner.addresses[0][1])
+        await web.TCPSite(runner, "127.0.0.1", port, reuse_port=True).start()
 
-    async def start_grpc(self, stack: AsyncExitStack, index: int) -> None:
+    async def start_grpc(self, stack: AsyncExitStack, index: int, port: int) -> None:
         async def unary(_: bytes, context: Any) -> bytes:
-            if code := CODES.get(await self._receive(index)):
+            if code := CODES.get(behavior := await self._receive(index)):
                 await context.abort(code)
+            await asyncio.sleep(SLOW_S * (behavior == "pauses"))
             return SUCCESS.encode()
 
         async def stream(request: bytes, context: Any) -> AsyncIterator[bytes]:
@@ -144,64 +180,118 @@ class Instances:
         server = grpc.aio.server(
             handlers=[grpc.method_handlers_generic_handler("scenarios.Shop", methods)]
         )
-        self.ports.append(server.add_insecure_port("127.0.0.1:0"))
+        server.add_insecure_port(f"127.0.0.1:{port}")
         await server.start()
         stack.push_async_callback(server.stop, 0)
 
 
-Call = Callable[[], Awaitable[str]]
-"""Makes a call, and returns the body of a success, or else the status or the exception's name."""
+Call = Callable[..., Awaitable[str]]
+"""Takes optional headers. Returns the body of a success, the status or the exception's name."""
+
+
+def _reserve_port(stack: AsyncExitStack) -> int:
+    """Return a port that refuses connections until a server with SO_REUSEPORT listens on it."""
+    reserved = stack.enter_context(socket.socket())
+    reserved.bind(("127.0.0.1", 0))
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    return reserved.getsockname()[1]
 
 
 @asynccontextmanager
 async def client(
-    adapter: str, instances: Instances, scenario: Scenario, *, by_name: bool
+    adapter: str, instances: Instances, scenario: Scenario, server: LocalServer | None
 ) -> AsyncIterator[Call]:
+    """Start the instances, and yield a call by name, or by address if there is no registry."""
+    start = instances.start_grpc if "grpc" in adapter else instances.start_http
+    make = _grpc_call if "grpc" in adapter else _http_call
     async with AsyncExitStack() as stack:
-        for index in range(3):
-            await (instances.start_grpc if "grpc" in adapter else instances.start_http)(
-                stack, index
-            )
-        ports = list(instances.ports)
-        for _ in range(5 * scenario.has_dead_instances):
-            refusing = stack.enter_context(socket.socket())
-            refusing.bind(("127.0.0.1", 0))
-            ports.append(refusing.getsockname()[1])
-        registry = "static:orders=" + ",".join(f"127.0.0.1:{port}" for port in ports)
-        balancer = waypost.Balancer(registry)
-        target = "orders" if by_name else f"127.0.0.1:{ports[0]}"
-        make = _grpc_call if "grpc" in adapter else _http_call
-        yield await make(stack, adapter, balancer if by_name else None, target, scenario)
+        ports = [_reserve_port(stack) for _ in range(scenario.instances + scenario.dead)]
+        for index in range(0 if scenario.gap else scenario.instances):
+            await start(stack, index, ports[index])
+        if server is None:
+            yield await make(stack, adapter, "", f"127.0.0.1:{ports[0]}", scenario)
+            return
+        name, address = f"orders-{ADAPTERS.index(adapter)}", str(server.native_address)
+        files = Apply(name, {name: DeclaredService(calls=CallSettings(**scenario.calls or {}))})
+        await server.features.configuration.handle(ConfigurationRequest("apply", files))
+        provider = await stack.enter_async_context(waypost.connect(address))
+        registrations = [await provider.register(name, port=port) for port in ports]
+        route = await waypost.Balancer(address)._router.find_async(name)
+        call = await make(stack, adapter, address, name, scenario)
+
+        async def call_during_gap() -> str:
+            # ServiceConsumer has its own client, and needs a URL before it can make a call.
+            if scenario.gap == "leaves" and adapter != "simple":
+                await registrations[0].deregister()
+                await wait_until(lambda: not route.service.records, "the instance has left")
+            result = asyncio.ensure_future(call())
+            await wait_until(lambda: result.done() or _is_waiting(name), "the call waits")
+            await start(stack, 0, port := _reserve_port(stack) if is_moved else ports[0])
+            if is_moved:
+                await provider.register(name, port=port)
+            return await result
+
+        is_moved = scenario.gap == "leaves"
+        yield call_during_gap if scenario.gap else call
+
+
+def _is_waiting(name: str) -> bool:
+    routes = _shared._routes.copy().values()
+    return any(each.service.name == name and each.first_wait_s < inf for each in routes)
+
+
+def _blocking_sender(
+    stack: AsyncExitStack, adapter: str, registry: str, name: str, timeout_s: float
+) -> Callable[..., Response]:
+    def with_urllib(method: str, url: str, body: bytes | None, headers: Any) -> Response:
+        request = urllib.request.Request(url, body, headers or {}, method=method)
+        try:
+            response = urllib.request.urlopen(request, timeout=timeout_s)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            return Response(response.status, response.read().decode())
+
+    if adapter == "urllib":
+        return with_urllib
+    source = stack.enter_context(waypost.ServiceRegistry(registry or "static:none=127.0.0.1:1"))
+    consumer = stack.enter_context(waypost.ServiceConsumer(source))
+
+    def with_consumer(method: str, url: str, body: bytes | None, _headers: Any) -> Response:
+        url = consumer.get_service_url(name) if registry else url
+        response = consumer.call_service(url, method, content=body, timeout=timeout_s)
+        return Response(response.status_code, response.text)
+
+    return with_consumer
 
 
 async def _http_call(
-    stack: AsyncExitStack, adapter: str, balancer: Any, target: str, scenario: Scenario
+    stack: AsyncExitStack, adapter: str, registry: str, target: str, scenario: Scenario
 ) -> Call:
-    send = await stack.enter_async_context(
-        caller(
-            adapter,
-            balancer,
-            timeout=scenario.timeout_s,
-            is_plain=balancer is None,
-            trust_env=balancer is not None,
-        )
-    )
+    url = f"http://{target}.waypost/" if registry else f"http://{target}/"
+    if adapter in CALLERS:
+        balancer = waypost.Balancer(registry)
+        options = {"timeout": scenario.timeout_s, "is_plain": not registry, "trust_env": False}
+        send = await stack.enter_async_context(caller(adapter, balancer, **options))
+    else:
+        blocking = _blocking_sender(stack, adapter, registry, target, scenario.timeout_s)
+        send = partial(asyncio.to_thread, blocking)
 
-    async def call() -> str:
+    async def call(headers: dict[str, str] | None = None) -> str:
         body = None if scenario.kind == "read" else b"order"
         try:
-            response = await send(METHODS[scenario.kind], f"http://{target}/", body)
+            response = await send(METHODS[scenario.kind], url, body, headers)
         except Exception as error:
-            return type(error).__name__
+            return "timeout" if "Timeout" in repr(error) else type(error).__name__
         return response.text if response.status == 200 else str(response.status)
 
     return call
 
 
 async def _grpc_call(
-    stack: AsyncExitStack, adapter: str, balancer: Any, target: str, scenario: Scenario
+    stack: AsyncExitStack, adapter: str, registry: str, target: str, scenario: Scenario
 ) -> Call:
-    is_stream = scenario.first in ("streams", "breaks")
+    is_stream, balancer = scenario.first in STREAMS, registry and waypost.Balancer(registry)
     if adapter == "grpc":
         channel = stack.enter_context(
             waypost.grpc.channel(target, balancer) if balancer else grpc.insecure_channel(target)
@@ -218,60 +308,102 @@ async def _grpc_call(
         else channel.unary_unary(f"/scenarios.Shop/{METHODS[scenario.kind]}")
     )
 
-    def blocking() -> bytes:
-        response = method(b"order", timeout=scenario.timeout_s)
-        return b"".join(response) if is_stream else response
+    def blocking(send: Callable[[], Any]) -> bytes:
+        return b"".join(send()) if is_stream else send()
 
-    async def call() -> str:
+    async def call(headers: dict[str, str] | None = None) -> str:
+        metadata = tuple((headers or {}).items())
+        send = partial(method, b"order", timeout=scenario.timeout_s, metadata=metadata)
         try:
             if adapter == "grpc":
-                return (await asyncio.to_thread(blocking)).decode()
-            response = method(b"order", timeout=scenario.timeout_s)
+                return (await asyncio.to_thread(blocking, send)).decode()
+            response = send()
             parts = [part async for part in response] if is_stream else [await response]
             return b"".join(parts).decode()
         except grpc.RpcError as error:
-            return error.code().name
+            return error.code().name.replace("DEADLINE_EXCEEDED", "timeout")
 
     return call
 
 
+@pytest.fixture(autouse=True)
+def patched_urllib(server: LocalServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    for owner, name in (
+        (urllib.request.AbstractHTTPHandler, "do_open"),
+        (urllib.request, "proxy_bypass"),
+    ):
+        monkeypatch.setattr(owner, name, getattr(owner, name))
+    install(urllib.request, str(server.native_address))
+
+
 @pytest.mark.parametrize("name", SCENARIOS)
-async def test_call_by_name_is_at_least_as_good_as_by_address(name: str) -> None:
+async def test_all_adapters_follow_the_rule(name: str, server: LocalServer) -> None:
     scenario = SCENARIOS[name]
-    # Opening a client blocks the servers' loop, which would make the others hedge their calls.
-    all_open = asyncio.Barrier(len(ADAPTERS) * (1 if scenario.recovers else 2))
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(len(ADAPTERS)))
 
-    async def run(adapter: str, *, by_name: bool) -> tuple[str, int]:
+    async def run(adapter: str, node: LocalServer | None, step: asyncio.Barrier) -> tuple[str, int]:
         instances = Instances(lambda _, count: scenario.later if count else scenario.first)
-        async with client(adapter, instances, scenario, by_name=by_name) as call:
-            await all_open.wait()
-            return await call(), instances.requests.total()
+        async with client(adapter, instances, scenario, node) as call:
+            # Opening or closing a client blocks the servers' loop, and would delay the other calls.
+            await step.wait()
+            result = await call()
+            await step.wait()
+            return result, instances.requests.total()
 
-    async def run_all(*, by_name: bool) -> dict[str, tuple[str, int]]:
+    async def run_all(node: LocalServer | None) -> dict[str, tuple[str, int]]:
         # The adapters run concurrently, because most scenarios spend their time waiting.
-        results = await asyncio.gather(*(run(each, by_name=by_name) for each in ADAPTERS))
+        step = asyncio.Barrier(len(ADAPTERS))
+        results = await asyncio.gather(*(run(each, node, step) for each in ADAPTERS))
         return dict(zip(ADAPTERS, results, strict=True))
 
-    if scenario.recovers:
-        expected, by_name = dict.fromkeys(ADAPTERS, SUCCESS), await run_all(by_name=True)
+    if scenario.recovers or scenario.first in ("responds", "slow", "streams", "pauses"):
+        expected = dict.fromkeys(ADAPTERS, SUCCESS)
+    elif scenario.first == "hangs" and scenario.instances:
+        expected = dict.fromkeys(ADAPTERS, "timeout")
     else:
-        by_address, by_name = await asyncio.gather(run_all(by_name=False), run_all(by_name=True))
-        expected = {adapter: result for adapter, (result, _) in by_address.items()}
-        is_healthy = scenario.first in ("responds", "slow", "streams")
-        assert {result == SUCCESS for result in expected.values()} == {is_healthy}, expected
+        expected = {adapter: result for adapter, (result, _) in (await run_all(None)).items()}
+        assert SUCCESS not in expected.values()
 
-    assert {adapter: result for adapter, (result, _) in by_name.items()} == expected
-    assert max(requests for _, requests in by_name.values()) <= scenario.requests, by_name
+    assert await run_all(server) == {each: (expected[each], scenario.requests) for each in ADAPTERS}
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
 @pytest.mark.parametrize("behavior", ["overloaded", "fails", "breaks"])
-async def test_unhealthy_instance_receives_few_writes(adapter: str, behavior: Behavior) -> None:
+async def test_unhealthy_instance_receives_few_writes(
+    adapter: str, behavior: Behavior, server: LocalServer
+) -> None:
     instances = Instances(lambda index, _: "responds" if index else behavior)
 
-    async with client(adapter, instances, Scenario("write", behavior), by_name=True) as call:
+    async with client(adapter, instances, Scenario("write", behavior), server) as call:
         for _ in range(60):
             await call()
 
     assert instances.requests.total() == 60
-    assert instances.requests[0] <= 12
+    # ServiceConsumer picks before it knows the method.
+    assert instances.requests[0] <= (12 if adapter == "simple" else 4)
+
+
+@pytest.mark.parametrize(
+    ("adapter", "key"),
+    [
+        *((adapter, "caller") for adapter in ADAPTERS),
+        *product(sorted({*ADAPTERS} - {"simple"}), ["header:X-User", "cookie:user"]),
+    ],
+)
+async def test_declared_key_and_server_name_apply(
+    adapter: str, key: str, server: LocalServer
+) -> None:
+    calls = {"policy": "affinity", "key": key, "server_name": "shop.invalid"}
+    instances = Instances(lambda *_: "responds")
+
+    async with client(
+        adapter, instances, Scenario("write", "responds", calls=calls), server
+    ) as call:
+        for number in range(15):
+            await call({"x-user": "ann", "cookie": f"superuser={number}; user=ann"})
+        assert list(instances.requests.values()) == [15]
+        for number in range(20):
+            await call({"x-user": str(number), "cookie": f"user={number}"})
+
+    assert (len(instances.requests) == 1) is (key == "caller")
+    assert "grpc" in adapter or instances.hosts == {"shop.invalid"}

@@ -206,7 +206,11 @@ def test_canary_loses_its_share_without_reports_until_it_recovers(outcome: Outco
     consumer = Consumer([], None, "random")
     consumer.pool.replace(fleet(old=2, new=2), rule=ROLLOUT, can_report=False)
 
-    assert consumer.call(500, only("new", outcome))["new"] <= 20
+    for _ in range(2):  # Rejections must last for some time.
+        consumer.now_ns += 2_000 * MS
+        consumer.call(50, only("new", outcome))
+
+    assert consumer.call(400, only("new", outcome))["new"] == 0
     assert "gets 0% (ejected because it" in str(consumer.pool.explain(None))
     consumer.now_ns += 60_000 * MS
     assert consumer.call(200)["new"] == pytest.approx(40, abs=3)

@@ -114,4 +114,4 @@ def test_failures_on_all_instances_keep_load_even(seed: int) -> None:
 @pytest.fixture
 def no_ejection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable ejection, so that only the policy affects the traffic."""
-    monkeypatch.setattr("waypost._balance.outliers.eject", lambda *_: None)
+    monkeypatch.setattr("waypost._balance.outliers.Ejection.eject", lambda *_: None)

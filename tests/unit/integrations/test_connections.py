@@ -13,7 +13,7 @@ import pytest
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
-from waypost._calls import balanced_call, reuse
+from waypost._calls import reuse
 
 EVERY_CALLER = pytest.mark.parametrize("name", CALLERS)
 URL = "http://orders/"
@@ -79,7 +79,7 @@ async def test_connection_is_reused_after_streams_if_kept_open(name: str) -> Non
 async def test_upload_is_retried_after_connect_timeout(
     name: str, unreachable_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(balanced_call, "CONNECT_S", 0.1)
+    monkeypatch.setattr("waypost._calls.call.CONNECT_S", 0.1)
     async with replicas(count=1) as servers:
         addresses = f"localhost:{unreachable_port},localhost:{servers.ports[0]}"
         balancer = waypost.Balancer(f"static:orders={addresses}", policy="round_robin")
@@ -99,7 +99,7 @@ async def test_slow_name_lookup_is_not_a_connect_timeout(
         time.sleep(0.6 if host in ("localhost", b"localhost") else 0)
         return look_up(host, *arguments, **options)
 
-    monkeypatch.setattr(balanced_call, "CONNECT_S", 0.5)
+    monkeypatch.setattr("waypost._calls.call.CONNECT_S", 0.5)
     monkeypatch.setattr(socket, "getaddrinfo", look_up_slowly)
     async with replicas() as servers:
         addresses = ",".join(f"localhost:{port}" for port in servers.ports)

@@ -13,7 +13,7 @@ from tests.support.ports import free_port
 from tests.support.replicas import replicas
 from tests.support.waiting import poll_until
 from waypost._balance import pool
-from waypost._calls import balanced_call, instance_pools
+from waypost._calls import instance_pools
 from waypost._client.blocking import current_core
 from waypost._client.consumer_core import SWEEP_S
 from waypost._client.core import ClientCore
@@ -118,7 +118,7 @@ async def test_adapter_frees_idle_service_and_finds_it_again(
     monkeypatch.setattr(instance_pools, "SWEEP_S", 0)
     # Treat every call as fast, so that the second one takes the path that records no outcome.
     monkeypatch.setattr(pool, "KNOWN_S", 60)
-    monkeypatch.setattr(balanced_call, "KNOWN_S", 60)
+    monkeypatch.setattr("waypost._calls.call.KNOWN_S", 60)
     async with replicas() as servers, waypost.connect(server.address, cache_dir=None) as client:
         await client.register("orders", port=servers.ports[0])
         balancer = waypost.Balancer(client)

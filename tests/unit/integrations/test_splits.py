@@ -149,7 +149,7 @@ async def test_key_function_gets_same_request_in_every_client(
     assert (request.path, request.headers["x-user"], request.body) == ("/t.T/Get", "a", BODY)
 
 
-@pytest.mark.parametrize("options", [{"key": "x-user"}, {"policy": "affinity"}])
+@pytest.mark.parametrize("options", [{"key": "x-user", "policy": "random"}, {"policy": "affinity"}])
 def test_key_and_affinity_policy_require_each_other(options: dict[str, Any]) -> None:
     with pytest.raises(waypost.Invalid, match="affinity"):
         waypost.Balancer(**options)

@@ -13,7 +13,7 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import call_grpc, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._calls import balanced_call, open_body
+from waypost._calls import open_body
 from waypost._protocol.tally import FAILED, UNTIMED, Tally
 from waypost._protocol.traffic import bucket_of
 
@@ -64,7 +64,7 @@ class AttemptCounter:
 async def test_retries_count_and_client_errors_are_not_failures(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(balanced_call, "KNOWN_S", 60)
+    monkeypatch.setattr("waypost._calls.call.KNOWN_S", 60)
     async with replicas("503", "200", "404", "500", "breaks off") as servers:
         counter = AttemptCounter.of(balancer := servers.balancer())
         async with caller(name, balancer) as call:
@@ -121,7 +121,7 @@ async def test_attempt_that_asyncio_timeout_ends_is_a_failure() -> None:
 async def test_canceled_call_has_failed_only_after_a_long_wait(
     patience_s: int, failed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(balanced_call, "PATIENCE_S", patience_s)
+    monkeypatch.setattr("waypost._calls.call.PATIENCE_S", patience_s)
     async with replicas("hangs") as servers:
         counter = AttemptCounter.of(balancer := servers.balancer())
         async with httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer)) as client:
