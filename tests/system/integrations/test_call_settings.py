@@ -1,5 +1,6 @@
 """``waypost apply`` changes the calls of an unmodified program while it runs."""
 
+import subprocess
 import sys
 import threading
 from collections import Counter
@@ -31,12 +32,12 @@ for count in sys.stdin:
 def test_running_program_follows_each_policy(tmp_path: Path) -> None:
     cli, file = Cli(tmp_path), tmp_path / "orders.toml"
     with ExitStack() as stack:
-        address = str(stack.enter_context(server_in_thread()).native_address)
+        address = str(stack.enter_context(server_in_thread()).server.native_address)
         registry = stack.enter_context(waypost.connect(address))
         for name, weight in ("a", 1), ("b", 1), ("c", 4):
             registry.register("orders", port=stack.enter_context(instance(name)), weight=weight)
         command = "run", "--", sys.executable, "-c", CALLER
-        program = stack.enter_context(cli.start(*command, server=address))
+        program = stack.enter_context(cli.start(*command, server=address, stdin=subprocess.PIPE))
 
         def call(count: int) -> list[str]:
             program.write_line(str(count))
