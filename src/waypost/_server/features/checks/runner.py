@@ -37,6 +37,7 @@ import msgspec
 
 from waypost._protocol.health_checks import (
     BY_AGENT,
+    DIALLED_KINDS,
     Check,
     CheckKey,
     CheckState,
@@ -63,11 +64,13 @@ from waypost._server.features.checks.proposals import Proposals
 from waypost._server.features.checks.reaping import Reaper
 from waypost._server.features.checks.roster import Roster, RosterEntry
 from waypost._server.features.checks.schedule import (
+    RECHECKS_LAST_MS,
     appears_in_s,
     is_other_failure,
     judge,
     needs_second,
     next_s,
+    recheck_s,
     second_s,
 )
 from waypost._server.features.checks.ttl_checks import TtlChecks
@@ -483,6 +486,8 @@ class CheckRunner:
         if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
             is_first = is_other = False  # Only one member has failed to reach the target so far.
         is_other |= _has_new_cause(state, result)
+        if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
+            self._probe_in(entry, recheck_s(check))
         if is_first or is_other or (is_sure and result.status != state.status):
             self._proposals.report(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
@@ -490,6 +495,17 @@ class CheckRunner:
             # instead of waiting for a full interval.
             since_s = self._loop.time() - entry.began_s
             self._probe_in(entry, max(0.0, second_s(check) - since_s))
+
+    def _keeps_service_down(self, entry: RosterEntry) -> bool:
+        """Return True if a failing check belongs to the only instance, and the failure is new."""
+        node, state = self._node, entry.state
+        is_alone = len(node.catalog.services.by_name.get(entry.key[0], ())) == 1
+        age_ms = node.writes.cluster_ms(node.clock()) - state.since_ms
+        if state.status == "critical":
+            is_new = age_ms < RECHECKS_LAST_MS
+        else:  # Earlier probes would shorten the outage that ``down_after`` tolerates.
+            is_new = -entry.streak >= state.check.down_after
+        return is_alone and is_new and state.check.kind in DIALLED_KINDS
 
     def _update_aliases(self, services: Iterable[ServiceName]) -> None:
         """Reevaluate the alias checks that target these services."""

@@ -49,6 +49,14 @@ LATEST: Final = 0.99
 The bound is below 1, so that a probe still starts within the interval if its timer fires slightly
 late.
 """
+_RECHECKS_PER_INTERVAL: Final = 5
+_RECHECK_S_MIN: Final = 2.0
+"""The limits for the probes of a service's only instance after a failure, which bound their load.
+
+The default interval gives 2 seconds, which is also HAProxy's default.
+"""
+RECHECKS_LAST_MS: Final = 300_000
+"""How long those probes continue. After a longer outage, one more interval matters little."""
 _QUOTED: Final = re.compile(r" (?:Location|Output): .*", re.DOTALL)
 """The part of an output that quotes the target, and may differ in every response."""
 
@@ -66,6 +74,12 @@ def next_s(check: Check, fraction: float) -> float:
     """
     room_s = check.interval_ms / 1000 - second_s(check)
     return room_s * (EARLIEST + (LATEST - EARLIEST) * fraction)
+
+
+def recheck_s(check: Check) -> float:
+    """Return the seconds until the next probe, while a check's failure keeps its service down."""
+    interval_s = next_s(check, 0)
+    return min(interval_s, max(_RECHECK_S_MIN, interval_s / _RECHECKS_PER_INTERVAL))
 
 
 def appears_in_s(check: Check, left_s: float) -> float:

@@ -322,3 +322,14 @@ async def test_snapshot_keeps_the_timeouts(targets: Targets) -> None:
     await targets.fail("hang", "1")
 
     assert load(dump(targets.node.catalog)).checks.timed_out == {"web": {"1": True}}
+
+
+@pytest.mark.parametrize("outage_s", [11, 14, 33])
+async def test_only_instance_returns_within_three_seconds(targets: Targets, outage_s: int) -> None:
+    await targets.add("1")
+    await targets.fail("error", "1", seconds=outage_s)
+    assert targets.states() == ["critical"]
+
+    await targets.fail("", "1", seconds=3)
+
+    assert targets.states() == ["passing"]
