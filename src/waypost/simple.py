@@ -583,6 +583,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         elif service is not choice.picked_from:
             self._chosen = service.pool.find(choice.endpoint.id) or choice.endpoint
         self._timeouts = timeouts = http.timeouts_of(options)
+        self.read_timeout_s = timeouts["read"]
         timeout_s = timeout_of_call(timeouts["connect"], timeouts["read"])
         super().__init__(router, shared_route(service), method, _is_replayable(options), timeout_s)
 
@@ -626,7 +627,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
 
     def _trace(self, callers_trace: Any, event: str, details: Any) -> None:
         if event.endswith("receive_response_body.started"):
-            details["request"].extensions["timeout"]["read"] = self._timeouts["read"]
+            # The attempt's time limit ends with the headers. httpcore reads this value next.
+            details["request"].extensions["timeout"]["read"] = self.read_timeout_s
         self._has_sent |= event.endswith("send_request_headers.started")
         if callers_trace is not None:
             callers_trace(event, details)

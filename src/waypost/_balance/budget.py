@@ -125,7 +125,8 @@ class RetryBudget:
         """
         known = [(each, history) for each in endpoints if (history := self._histories.get(each))]
         failing = {each for each, history in known if history.is_stalled(now_s)}
-        if kind != "attempt_timeout":  # A path that always fails must not keep slow calls in place.
+        # The errors of one broken path must not prevent the retries after a timeout.
+        if kind != "attempt_timeout":
             failing.update(each for each, history in known if history.has_errors(now_s))
             began_s = min(began_s, now_s - _CURRENT_S)
         if len(failing) <= min(len(endpoints) / 2, _FEW):

@@ -26,6 +26,8 @@ SAMPLE_SIZE: Final = 16
 
 Sampling keeps the cost of these operations independent of the pool size.
 """
+_WORKING_RATE: Final = 0.05
+"""The error rate below which an instance works. A single failure stays below this rate."""
 
 
 class Group:
@@ -80,13 +82,17 @@ class Group:
         return next(usable, None) or self.policy.pick()
 
     def pick_working(self) -> TrackedEndpoint | None:
-        """Pick an instance whose latest attempt has not failed, if there is one."""
+        """Pick an instance without recent failures, unless most instances have some.
+
+        In an overload, the first instance to recover must not get the calls of all others.
+        """
+        some = self._some()
         working = [
             each
-            for each in self._some()
-            if not (each.ejection.strikes or each.overload.rejections or each.is_withdrawn)
+            for each in some
+            if each.error_rate < _WORKING_RATE and not (each.ejection.strikes or each.is_withdrawn)
         ]
-        return self.policy.choose(working) if working else None
+        return self.policy.choose(working) if working and 2 * len(working) >= len(some) else None
 
     def pick_except(
         self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int

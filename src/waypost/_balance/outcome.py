@@ -16,7 +16,8 @@ Outcome = Literal[
 - ``failed_after_sending``: The instance failed, and may have acted on the request.
 """
 
-_OVERLOADED: Final = frozenset(("429", "503", "RESOURCE_EXHAUSTED"))
+RATE_LIMITS: Final = frozenset(("429", "RESOURCE_EXHAUSTED"))
+_OVERLOADED: Final = RATE_LIMITS | {"503"}
 
 
 def outcome_of_status(status: int) -> Outcome:

@@ -421,7 +421,11 @@ class ServicePool:
                 self._spills_until_ns = now_ns + _SPILL_NS
             if now_ns - endpoint.overload.began_ns < SLOW_FACTOR * self._latency.usual_ns:
                 return ""  # The instance may be full of calls that it has accepted.
-            return endpoint.overload.why_broken([each.overload for each in peers], now_ns)
+            return endpoint.overload.why_broken(
+                [each.overload for each in peers],
+                now_ns,
+                gets_all_calls=endpoint is self._callers_instance,
+            )
         failure: outliers.Failure = "unsent"
         if outcome != "failed_before_sending":
             failure = outliers.kind_of_sent_failure(

@@ -1,4 +1,4 @@
-"""Decides how a call continues after a failed attempt, or if it has found no instance.
+"""Decides the next step of a call that has failed an attempt or has found no instance.
 
 1. A request that no application has seen goes to another instance.
 2. An idempotent request is also repeated after a broken connection or a retryable status, within
@@ -49,6 +49,7 @@ class Failure(msgspec.Struct, frozen=True):
     instance_id: InstanceId
     retry_at_s: float | None = None
     """The time from which the server invites a retry. It is infinite to forbid a retry."""
+    is_rate_limit: bool = False
 
 
 class CallState(msgspec.Struct, kw_only=True):
@@ -110,10 +111,7 @@ def decide(call: CallState, service: ServiceState, now_s: float) -> Return | Ret
     last = call.failures[-1] if call.failures else None
     if last is None or last.kind in UNSENT_KINDS:
         return Retry() if service.has_untried else _without_instance(call, service, now_s)
-    # A single reset may only mean that the server has closed an idle connection.
-    is_first_reset = last.kind == "reset" and _count_sent(call) == 1
-    is_invited = last.retry_at_s is not None
-    may_stay = (is_first_reset or is_invited) and last.instance_id in service.instance_ids
+    may_stay = last.instance_id in service.instance_ids and _may_use_same_instance(call)
     if not (service.has_untried or may_stay):
         is_gone = last.kind == "reset" and not service.instance_ids
         return _without_instance(call, service, now_s) if is_gone else NO_OTHER_INSTANCE
@@ -122,6 +120,12 @@ def decide(call: CallState, service: ServiceState, now_s: float) -> Return | Ret
     if last.retry_at_s is not None and last.retry_at_s > now_s:
         return Wait(last.retry_at_s - now_s, "pushback")
     return Retry(is_same_instance=may_stay and (call.has_key or not service.has_untried))
+
+
+def _may_use_same_instance(call: CallState) -> bool:
+    """Return True if the server has invited a retry, or may only have closed an idle connection."""
+    last = call.failures[-1]
+    return last.retry_at_s is not None or (last.kind == "reset" and _count_sent(call) == 1)
 
 
 def _count_sent(call: CallState) -> int:
@@ -137,6 +141,8 @@ def _why_final(call: CallState, now_s: float) -> str:
         return "the call timed out"
     if sent and not call.is_idempotent:
         return "the request is not idempotent"
+    if call.has_key and any(each.is_rate_limit for each in failures):
+        return "a rate limit does not move an affinity key"
     if sent >= call.max_attempts:
         return "max_attempts was reached"
     if len(unreached) >= UNREACHED_MAX:
@@ -154,7 +160,7 @@ def _without_instance(call: CallState, service: ServiceState, now_s: float) -> R
     if any(latest.get(each) != "refused" for each in service.instance_ids):
         return NO_OTHER_INSTANCE
     if not call.waited_s:
-        # The first refusal starts the first wait, so that wait also dates the refusals.
+        # The refusals began when the process first waited.
         lost_s = service.first_wait_s if service.instance_ids else service.emptied_s
         if not call.wait_s or now_s - lost_s > RECENT_S:
             return NO_OTHER_INSTANCE

@@ -146,9 +146,9 @@ def _validate_number(field: str, number: object) -> None:
     if number is None or (field == "wait" and number == 0):
         return
     if isinstance(number, bool) or not (isinstance(number, int | float) and number > 0):
+        wanted = "0 or more" if field == "wait" else "a number greater than 0"
         raise Invalid(
-            f"The {field} option must be a number greater than 0, not {number!r}. Omit it to use "
-            "the default.",
+            f"The {field} option must be {wanted}, not {number!r}. Omit it to use the default.",
             field=field,
         )
 

@@ -16,7 +16,7 @@ from time import monotonic
 from typing import Any, Final, Generic, TypeVar
 
 from waypost._balance import AffinityKey, Outcome, TrackedEndpoint
-from waypost._balance.outcome import outcome_of_status
+from waypost._balance.outcome import RATE_LIMITS, outcome_of_status
 from waypost._balance.pool import KNOWN_S
 from waypost._balance.retries import (
     SHORTEST_S,
@@ -78,10 +78,13 @@ class BalancedCall(ABC, Generic[_R]):
     """Whether the caller requires TLS, even from instances that do not declare it."""
     is_timed = True
     """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
+    read_timeout_s: float | None = None
+    """The caller's own timeout for one read, which can be shorter than that of the call."""
     key: AffinityKey | None = None
     is_unharmed = False
-    """Whether an instance has answered, or the caller has ended the call for its own reasons."""
+    """Whether an instance has responded, or the caller has ended the call for its own reasons."""
     needs_finish = True
+    """Whether ``finish`` has any work to do."""
     tried: tuple[str, ...] = ()
     _failover: Failover | None = None
     _report: CallReport | None = None
@@ -191,7 +194,8 @@ class BalancedCall(ABC, Generic[_R]):
         """Return the first step, which normally is the instance that the policy picks."""
         pool = self.route.service.pool
         try:
-            if self.needs_tls and (without_tls := self.route.tls_picker.avoided(pool)):
+            without_tls = self.needs_tls and self.route.tls_picker.avoided(pool)
+            if without_tls and (self.key is None or pool.pick(self.key).id in without_tls):
                 return pool.pick_except((), self.key, avoided=without_tls)
             if self.key is not None:
                 return pool.pick(self.key)
@@ -288,9 +292,12 @@ class BalancedCall(ABC, Generic[_R]):
 
         ``status`` is for the traffic report, and ``error`` for the report of the call.
         """
-        started.service.end(
-            started, outcome, status, is_timed=self.is_timed, has_response=has_response
-        )
+        service = started.service
+        if self.key is not None and status in RATE_LIMITS:  # An ejection would move the key.
+            started.stop()
+            service.count(started, outcome, None, status)
+        else:
+            service.end(started, outcome, status, is_timed=self.is_timed, has_response=has_response)
         if outcome in FINAL_OUTCOMES:
             self._note_served(started)
         if self._report is not None:
@@ -330,6 +337,8 @@ class BalancedCall(ABC, Generic[_R]):
                 outcome = "failed_after_sending"
             if outcome not in FINAL_OUTCOMES:
                 self.end(started, outcome, label, str(status), has_response=status != MISDIRECTED)
+                failure = Failure("status", endpoint.id, is_rate_limit=label in RATE_LIMITS)
+                self.failover.add(started, failure)
                 return self._after_status(started, response)
         self.is_unharmed = True
         self.needs_finish = self._report is not None or self._failover is not None
@@ -347,7 +356,6 @@ class BalancedCall(ABC, Generic[_R]):
         return None
 
     def _after_status(self, started: StartedCall, response: _R) -> Step | None:
-        self.failover.add(started, Failure("status", started.endpoint.id))
         step, is_open = self.next_step(), self.has_open_body(response)
         if not isinstance(step, Return):
             if not is_open:
@@ -379,7 +387,8 @@ class BalancedCall(ABC, Generic[_R]):
         if outcome == "failed_before_sending":
             return "refused" if self.is_refusal(error) else "unsent"
         if self.is_timeout(error):
-            is_ours = elapsed_s >= _TIMER_ACCURACY * self.settings.attempt_timeout_s
+            expired_s = elapsed_s / _TIMER_ACCURACY
+            is_ours = self.settings.attempt_timeout_s <= expired_s < (self.read_timeout_s or inf)
             return "attempt_timeout" if is_ours else "timeout"
         return "status" if self.is_response(error) else "reset"
 
@@ -388,11 +397,12 @@ class BalancedCall(ABC, Generic[_R]):
     ) -> Step:
         """Record an exception that counts against the instance, and return the next step."""
         endpoint, instance, is_status = started.endpoint, started.instance, kind == "status"
-        failure = Failure(kind, endpoint.id, self.retry_at_s(error) if is_status else None)
+        status = name = self.name_of(error)
+        retry_at_s = self.retry_at_s(error) if is_status else None
+        failure = Failure(kind, endpoint.id, retry_at_s, name in RATE_LIMITS)
         if kind == "refused" and failure in self.failover.state.failures:
             self.forget(started)  # A waiting call connects many times, which is only one failure.
         else:
-            status = name = self.name_of(error)
             if kind in UNSENT_KINDS:
                 status = CONNECT
             elif not self.is_response(error):
@@ -415,6 +425,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def forget(self, started: StartedCall) -> None:
         """End an attempt that only repeats an earlier failure, without counting or reporting it."""
+        self.tried = self.tried[:-1]
         started.service.note_response(started)
         started.stop()
         if self._report is not None:

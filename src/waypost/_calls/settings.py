@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from fnmatch import translate
 from math import inf
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from waypost._calls.request import KeyFunction
 from waypost._protocol.call_settings import (
@@ -32,14 +32,8 @@ class Settings:
         if "policy" in arguments:  # The service's key belongs to the service's policy.
             of_service.pop("key", None)
         self.values = values = {**_as_arguments(_DEFAULTS), **of_service, **arguments}
-        self.sources: dict[str, Literal["balancer", "service", "default"]] = {
-            name: "balancer"
-            if name in arguments
-            else "service"
-            if name in of_service
-            else "default"
-            for name in values
-        }
+        self.sources = dict.fromkeys(values, "default")
+        self.sources |= dict.fromkeys(of_service, "service") | dict.fromkeys(arguments, "balancer")
         self.key: str | KeyFunction | None = values["key"]
         self.max_attempts: int = values["max_attempts"]
         self.attempt_timeout_s: float = values["attempt_timeout"] or inf

@@ -70,6 +70,8 @@ class Scenario(NamedTuple):
     instances: int = 3
     dead: int = 0
     """The number of further instances that refuse connections."""
+    silent: int = 0
+    """The number of further instances that ignore connections. They are tried first."""
     gap: Literal["", "refuses", "leaves"] = ""
     """How the instances are missing until the call has begun to wait."""
 
@@ -84,6 +86,13 @@ SCENARIOS = {
     # A request that no application has seen goes to another instance.
     "dead instances": Scenario("write", "responds", dead=9, calls={"max_attempts": 1}),
     "dead instances, stream": Scenario("write", "streams", dead=9),
+    "silent instance": Scenario(
+        "write",
+        "responds",
+        instances=1,
+        silent=1,
+        calls={"policy": "weighted", "attempt_timeout_ms": 1_500},
+    ),
     # Only an idempotent request is repeated.
     "one overloaded, read": Scenario("read", "overloaded", requests=2, recovers=True),
     "one overloaded, write": Scenario("write", "overloaded"),
@@ -94,6 +103,9 @@ SCENARIOS = {
         "write", "fails", requests=2, recovers=True, calls={"idempotent": ("POST /", "/*/POST")}
     ),
     "one fails, one attempt": Scenario("read", "fails", calls={"max_attempts": 1}),
+    "one overloaded, key": Scenario(
+        "read", "overloaded", calls={"policy": "affinity", "key": "caller"}
+    ),
     "all fail": Scenario("read", "fails", "fails", requests=3, instances=4),
     "stream breaks": Scenario("write", "breaks"),
     # The caller's own timeout ends the call.
@@ -189,11 +201,14 @@ Call = Callable[..., Awaitable[str]]
 """Takes optional headers. Returns the body of a success, the status or the exception's name."""
 
 
-def _reserve_port(stack: AsyncExitStack) -> int:
+def _reserve_port(stack: AsyncExitStack, *, is_silent: bool = False) -> int:
     """Return a port that refuses connections until a server with SO_REUSEPORT listens on it."""
     reserved = stack.enter_context(socket.socket())
     reserved.bind(("127.0.0.1", 0))
     reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    if is_silent:  # Linux drops new connections while the backlog is full.
+        reserved.listen(0)
+        stack.enter_context(socket.create_connection(reserved.getsockname()))
     return reserved.getsockname()[1]
 
 
@@ -216,6 +231,8 @@ async def client(
         await server.features.configuration.handle(ConfigurationRequest("apply", files))
         provider = await stack.enter_async_context(waypost.connect(address))
         registrations = [await provider.register(name, port=port) for port in ports]
+        for _ in range(scenario.silent):
+            await provider.register(name, port=_reserve_port(stack, is_silent=True), weight=1_000)
         route = await waypost.Balancer(address)._router.find_async(name)
         call = await make(stack, adapter, address, name, scenario)
 

@@ -203,7 +203,7 @@ def test_caller_keeps_its_instance_when_others_appear() -> None:
     assert consumer.call(CALLER) == home
 
 
-@pytest.mark.parametrize("cause", ["rejection", "no share", "drain", "ejection"])
+@pytest.mark.parametrize("cause", ["rejection", "no share", "drain", "ejection", "503"])
 def test_caller_leaves_its_instance_for_good(cause: str) -> None:
     consumer, records = Consumer(replicas(1, "a")), [*replicas(1, "a"), *replicas(1, "b")]
     assert consumer.call(CALLER) == "a0"
@@ -212,6 +212,9 @@ def test_caller_leaves_its_instance_for_good(cause: str) -> None:
     consumer.pool.replace([first, records[1]], rule=rules.get(cause))
     for _ in range(2 * (cause == "ejection")):
         consumer.call(CALLER, "failed_before_sending")
+
+    for _ in range(3 * (cause == "503")):
+        consumer.call(CALLER, "overloaded")
 
     assert consumer.call(CALLER) == "b0"
     consumer.now_ns += 60 * SECOND

@@ -174,3 +174,29 @@ async def test_policy_function_picks_every_attempt() -> None:
         assert (await call("GET", URL)).status == 200
 
     assert servers.requests == sorted(servers.ports)[:2]
+
+
+async def test_own_read_timeout_in_the_body_is_no_attempt_timeout() -> None:
+    import requests
+
+    async with replicas("streams") as servers:
+        with requests.Session() as session, pytest.raises(requests.ConnectionError):
+            session.mount("http://", waypost.requests.Adapter(servers.balancer(attempt_timeout=1)))
+            await asyncio.to_thread(session.put, URL, timeout=(30, 1.5))
+
+        assert len(servers.requests) == 1
+
+
+async def test_queue_of_aiohttp_is_not_part_of_an_attempt() -> None:
+    import aiohttp
+
+    async with replicas("streams", count=1) as servers:
+        middlewares = [waypost.aiohttp.balanced(servers.balancer(attempt_timeout=1))]
+        connector = aiohttp.TCPConnector(limit=1)
+        async with (
+            aiohttp.ClientSession(connector=connector, middlewares=middlewares) as session,
+            session.post(URL),
+        ):
+            asyncio.get_running_loop().call_later(1.2, servers.resume.set)
+            async with session.post(URL) as queued:
+                assert queued.ok

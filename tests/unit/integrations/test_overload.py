@@ -27,6 +27,13 @@ def test_retries_barely_delay_the_recovery_from_a_stall(
     assert simulate(scenario, SEEDS).recovery_s <= 1.2 * control.recovery_s < scenario.duration_s
 
 
+def test_calls_without_retries_do_not_flood_the_first_instance_to_recover() -> None:
+    scenario = Scenario("stall", 20, 0.8)
+    control = simulate(scenario, SEEDS)
+
+    assert simulate(scenario._replace(max_attempts=1), SEEDS).failed <= 1.05 * control.failed
+
+
 @pytest.mark.parametrize("processes", [1, 20, 200])
 @pytest.mark.parametrize("fault", ["dead", "hung"])
 def test_one_faulty_instance_fails_no_call(processes: int, fault: Fault) -> None:

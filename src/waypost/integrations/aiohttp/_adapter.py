@@ -20,6 +20,7 @@ from waypost._calls.balancer import (
     CallRouter,
     router_of,
 )
+from waypost._calls.call import shorter
 from waypost._calls.loops import AsyncCall
 from waypost._calls.open_body import OpenBody
 from waypost._calls.open_websocket import is_websocket
@@ -184,7 +185,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     async def _limited(
         self, sending: Awaitable[ClientResponse], attempt: Attempt
     ) -> ClientResponse:
-        limit = asyncio.timeout(self.limit_s)
+        # The attempt timeout begins with the connection, because the connector has a queue.
+        attempt.timer = limit = asyncio.timeout(shorter(None, self.ends_s - monotonic()))
         try:
             async with limit:
                 return await sending

@@ -6,6 +6,7 @@ A middleware can see neither a request's timeouts nor its connection. This modul
 A request has the instance's address only while it connects, so tracers and middlewares see its URL.
 """
 
+import asyncio
 import selectors
 from functools import partial
 from math import inf
@@ -71,6 +72,8 @@ class Attempt(msgspec.Struct):
     endpoint: TrackedEndpoint
     url: URL
     pool: InstancePool
+    timer: asyncio.Timeout | None = None
+    """The time limit for the start of the response, if the attempt has one."""
     has_dialed: bool = False
     """Whether the attempt has requested a connection to its instance."""
     use: LatestUse | None = None
@@ -104,13 +107,14 @@ class Connector:
                 latest.pool.connections.pop(connection.protocol, None)
             return connection
         call, to = attempt.call, attempt.pool.destination
-        attempt.has_dialed = True
+        attempt.has_dialed, call.read_timeout_s = True, timeout.sock_read
         if timeout.total:
             call.ends_s = min(call.ends_s, call.began_s + timeout.total)
-        original, connect_s, limited = self._cached
-        if original is not timeout or connect_s != call.connect_s:
-            limited = _limited(timeout, call.connect_s)
-            self._cached = timeout, call.connect_s, limited
+        original, cached_s, limited = self._cached
+        connect_s = min(call.connect_s, call.settings.attempt_timeout_s)
+        if original is not timeout or cached_s != connect_s:
+            limited = _limited(timeout, connect_s)
+            self._cached = timeout, connect_s, limited
         req.url = attempt.pool.origin
         req.server_hostname = (tls_name or to.name) if to.uses_tls else None
         try:
@@ -131,6 +135,9 @@ class Connector:
                     unused.close()
                 if use.chunked_type is None or await _may_follow_chunks(connection, use):
                     attempt.use = use
+                    if attempt.timer is not None and not attempt.timer.expired():
+                        call.limit_to_time_left()
+                        attempt.timer.reschedule(asyncio.get_running_loop().time() + call.limit_s)
                     return connection
         finally:
             req.url, req.server_hostname = url, tls_name

@@ -65,6 +65,14 @@ def is_disconnected(channel: Any) -> bool:
     return functions is not None and functions[0](False) == _CORE_FAILED
 
 
+def is_connecting(channel: Any) -> bool:
+    """Return True if a channel is known to have neither connected nor failed yet."""
+    if isinstance(channel, grpc.aio.Channel):
+        return channel.get_state() in CONNECTING
+    functions = _state_functions(channel)
+    return functions is not None and functions[0](False) in _CORE_CONNECTING
+
+
 def connects(channel: Any, timeout_s: float | None) -> bool:
     """Connect a blocking channel. Return False if that is known to have failed in time."""
     if (functions := _state_functions(channel)) is None:

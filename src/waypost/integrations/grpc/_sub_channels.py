@@ -30,10 +30,10 @@ from waypost._protocol.call_target import REJECTED_HEADER, TARGET_HEADER, target
 from waypost._protocol.destinations import Destination
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.tally import is_early
-from waypost.integrations.grpc._internals import is_disconnected, layers_of
+from waypost.integrations.grpc._internals import is_connecting, is_disconnected, layers_of
 from waypost.model import Instance, dotted_name, validate_service
 
-POLL_S: Final = 0.05
+STATE_POLL_S: Final = 0.05
 """The polling interval while waiting for an instance to become available.
 
 Each poll only reads local memory, so frequent polling is cheap.
@@ -263,6 +263,23 @@ class GrpcCall(BalancedCall[Any]):
         """Return the call options, disabling ``wait_for_ready`` if other instances can be tried."""
         return self.options | {"wait_for_ready": False} if self.has_others else self.options
 
+    def channel_to_connect(self, endpoint: TrackedEndpoint) -> Any:
+        """Return the channel if the attempt must wait for it and then call ``require_connected``.
+
+        A short deadline would expire before the channel's own connect timeout, and gRPC's error
+        would not say that the request was never sent.
+        """
+        if self.limit_s > 2 * CONNECT_S or not self.has_others or self.rpc.channel.is_closed:
+            return None
+        channel = self.rpc.channel.sub_channel(self, endpoint).channel
+        return channel if is_connecting(channel) else None
+
+    def require_connected(self, channel: Any) -> None:
+        if is_connecting(channel):
+            self._unsent_error = self.no_instance("The connection to the instance timed out.")
+            raise self._unsent_error
+        self.limit_to_time_left()
+
     def note_error(self, error: Any, endpoint: TrackedEndpoint) -> None:
         """Record whether a gRPC error means that no servicer has seen the request.
 
@@ -355,6 +372,7 @@ class GrpcCall(BalancedCall[Any]):
         start = getattr(self.rpc.at(self, self._opened.endpoint), method)
         call = start(self.request, timeout=self.left_s, **self.options)
         if not (self.is_timed or self._has_given_up):
+            self.route.first_wait_s = inf  # The stream may never end with a success.
             self._opened.service.open_stream(self._opened, None)
         return call
 

@@ -18,7 +18,7 @@ from waypost._calls.loops import SyncCall
 from waypost._client.application import never_raises
 from waypost.integrations.grpc._internals import connects, layers_of, replace_inner
 from waypost.integrations.grpc._sub_channels import (
-    POLL_S,
+    STATE_POLL_S,
     GrpcCall,
     NamedChannel,
     NamedMethod,
@@ -48,8 +48,8 @@ def channel(
         name: The service name.
         balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
             registry in ``$WAYPOST``.
-        credentials: TLS credentials. A certificate must be for the instance's DNS name, or else for
-            ``name``. With None, only the instances that declare TLS are called with TLS.
+        credentials: TLS credentials. A certificate must be for ``name``, or for the setting
+            ``server_name``. With None, only the instances that declare TLS get TLS.
         options: gRPC channel options as key-value pairs, applied to the connection to each
             instance.
         compression: The default compression for calls on this channel.
@@ -132,6 +132,9 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
     with_call = False
 
     def send(self, endpoint: TrackedEndpoint) -> Any:
+        if channel := self.channel_to_connect(endpoint):
+            connects(channel, min(self.connect_s, self.limit_s))
+            self.require_connected(channel)
         start = self.rpc.at(self, endpoint)
         if self.with_call:
             start = start.with_call
@@ -237,7 +240,7 @@ class _SyncMethod(NamedMethod):
         assert route is not None
         call = _SyncGrpcCall(self, route, request, timeout, options)
         while options and call.waits_for_instance:
-            time.sleep(POLL_S)
+            time.sleep(STATE_POLL_S)
             if mark is not None:  # The lane may have appeared or disappeared.
                 call.route = channel.router.find(channel.host, mark=mark) or route
             call.limit_to_time_left()
@@ -264,7 +267,7 @@ class SyncChannel(NamedChannel, grpc.Channel):
         while callback in self._subscribed and not self.is_closed:
             if (state := self.get_state()) != reported:
                 never_raises(callback)(reported := state)
-            time.sleep(POLL_S)
+            time.sleep(STATE_POLL_S)
 
     def close(self) -> None:
         self.is_closed = True

@@ -20,7 +20,7 @@ from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
 from waypost.integrations.grpc._internals import CONNECTING, expose_interceptors
 from waypost.integrations.grpc._sub_channels import (
-    POLL_S,
+    STATE_POLL_S,
     GrpcCall,
     NamedChannel,
     NamedMethod,
@@ -52,8 +52,8 @@ def channel(
         name: The service name.
         balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
             registry in ``$WAYPOST``.
-        credentials: TLS credentials. A certificate must be for the instance's DNS name, or else for
-            ``name``. With None, only the instances that declare TLS are called with TLS.
+        credentials: TLS credentials. A certificate must be for ``name``, or for the setting
+            ``server_name``. With None, only the instances that declare TLS get TLS.
         options: gRPC channel options as key-value pairs, applied to the connection to each
             instance.
         compression: The default compression for calls on this channel.
@@ -81,6 +81,9 @@ def channel(
 
 class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
     async def send(self, endpoint: TrackedEndpoint) -> Any:
+        if channel := self.channel_to_connect(endpoint):
+            await _connects(channel, min(self.connect_s, self.limit_s))
+            self.require_connected(channel)
         timeout = None if self.limit_s == inf else self.limit_s
         options = self.options and self.attempt_options()
         call = self.rpc.at(self, endpoint)(self.request, timeout=timeout, **options)
@@ -113,7 +116,7 @@ async def _run(
         await route.catch_up()
     call = _AioGrpcCall(method, route, request, timeout_s, options)
     while options and call.waits_for_instance:
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(STATE_POLL_S)
         if mark is not None:  # The lane may have appeared or disappeared.
             call.route = await router.find_async(host, mark=mark) or route
         call.limit_to_time_left()
@@ -345,7 +348,7 @@ class _AioChannel(NamedChannel, grpc.aio.Channel):
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
         await self.router.find_async(self.host)
         while self.get_state() == last_observed_state:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(STATE_POLL_S)
 
     async def channel_ready(self) -> None:
         await self.wait_for_state_change(grpc.ChannelConnectivity.TRANSIENT_FAILURE)

@@ -63,7 +63,7 @@ class TransportOptions(TypedDict, total=False):
 
     Attributes:
         verify: An SSL context, the path of a CA bundle, or False to skip certificate verification.
-            A certificate must be for the instance's DNS name, or else for the service name.
+            A certificate must be for the host in the URL, or for the setting ``server_name``.
         cert: The client certificate, optionally with its key file and password.
         trust_env: Whether to use environment variables, such as those for proxies.
         http1: Whether to allow HTTP/1.1.
@@ -288,7 +288,8 @@ class _HttpxCall(BalancedCall[Any]):
         self.transport, self.request, self.library = transport, request, transport.library.module
         self.needs_tls = request.url.scheme in TLS_SCHEMES
         self.timeouts: dict[str, float | None] = request.extensions.get("timeout") or {}
-        timeout_s = timeout_of_call(self.timeouts.get("connect"), self.timeouts.get("read"))
+        self.read_timeout_s = self.timeouts.get("read")
+        timeout_s = timeout_of_call(self.timeouts.get("connect"), self.read_timeout_s)
         can_resend = isinstance(request.stream, self.library.ByteStream)
         super().__init__(transport.router, route, request.method, can_resend, timeout_s)
 
@@ -367,7 +368,7 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
     def send(self, endpoint: TrackedEndpoint) -> Any:
         pool, sent = self.addressed(endpoint)
         response = pool.handle_request(sent, endpoint if self.checks_age else None)
-        sent.extensions["timeout"]["read"] = self.timeouts.get("read")  # For the body
+        sent.extensions["timeout"]["read"] = self.read_timeout_s  # For the body
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
         if not self.reads_ahead(response):
@@ -390,7 +391,7 @@ class _AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
         if pool.needs_lookup:
             lookup_limit_s.set(shorter(self.timeouts.get("connect"), self.limit_s))
         response = await pool.handle_async_request(sent, endpoint if self.checks_age else None)
-        sent.extensions["timeout"]["read"] = self.timeouts.get("read")  # For the body
+        sent.extensions["timeout"]["read"] = self.read_timeout_s  # For the body
         if pool.destination.is_renamed:
             self.restore_name(pool, response)
         if not self.reads_ahead(response):

@@ -36,8 +36,8 @@ class Urllib3Call(SyncCall[_R]):
     ) -> None:
         """Start a call. ``timeout`` is a number, None, a (connect, read) pair or a ``Timeout``."""
         self._target, self._headers, self._body, self._timeout = target, headers, body, timeout
-        self._total_s, self._connect_s, self._read_s = _parts_of(timeout)
-        timeout_s = self._total_s or timeout_of_call(self._connect_s, self._read_s)
+        self._total_s, self._connect_s, self.read_timeout_s = _parts_of(timeout)
+        timeout_s = self._total_s or timeout_of_call(self._connect_s, self.read_timeout_s)
         super().__init__(router, route, method, isinstance(body, _WHOLE_BODIES), timeout_s)
 
     def headers(self) -> HeaderItems:
@@ -97,11 +97,14 @@ class Urllib3Call(SyncCall[_R]):
         """Pass an attempt's settings to its connection, and return its timeout."""
         instance, limit_s = endpoint.record.instance, self.limit_s
         target = target_of(instance.service, instance.host, instance.port)
-        checked, body_s = endpoint if self.checks_age else None, self._read_s or self._total_s
+        checked, body_s = (
+            endpoint if self.checks_age else None,
+            self.read_timeout_s or self._total_s,
+        )
         attempt.set(Attempt(id(self), self.connect_s, target, checked, limit_s < inf, body_s))
         if limit_s == inf:
             return self._timeout
-        connect_s, read_s = shorter(self._connect_s, limit_s), shorter(self._read_s, limit_s)
+        connect_s, read_s = shorter(self._connect_s, limit_s), shorter(self.read_timeout_s, limit_s)
         return Timeout(self._total_s, connect_s, read_s)
 
 
