@@ -49,6 +49,7 @@ def _as_arguments(settings: CallSettings) -> dict[str, Any]:
     arguments = dict[str, Any]()
     for field in settings.__struct_fields__:
         value = getattr(settings, field)
-        is_duration = field.endswith("_ms") and value is not None
-        arguments[field.removesuffix("_ms")] = value / 1000 if is_duration else value
+        if field.endswith("_ms") and value is not None:
+            value /= 1000
+        arguments[field.removesuffix("_ms")] = value
     return arguments
