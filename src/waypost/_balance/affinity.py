@@ -12,7 +12,7 @@ Sources: Thaler and Ravishankar, Using Name-Based Mappings to Increase Hit Rates
 1998). Schindelhauer and Schomaker, Weighted Distributed Hash Tables (SPAA 2005).
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from hashlib import blake2b, shake_128
 from heapq import heappop, heappush
 from math import log
@@ -24,6 +24,12 @@ from waypost._protocol.generated_ids import lasting_name
 AffinityKey = str | bytes | int
 """A value that identifies related calls. A number or a string equals its text in UTF-8."""
 
+_BROKEN_FAILURES: Final = 5
+_BROKEN_NS: Final = 2_000_000_000
+"""The consecutive failures after which a caller leaves its instance, and their shortest duration.
+
+Leaving ends the caller's sessions, so a few bad requests or a brief fault must not be enough.
+"""
 _COLUMNS: Final = 1024
 """The number of precomputed bytes per instance. The instances' shares of the keys vary by 3%."""
 _LEVELS: Final = bytes(range(256))
@@ -33,6 +39,33 @@ class CallerKey(str):
     """The key of a whole process, which keeps its instance even if its hash prefers a new one."""
 
     __slots__ = ()
+
+
+class CallersInstance:
+    """The instance of a ``CallerKey``, and its consecutive failures.
+
+    The usual rules for an ejection compare an instance with its peers, which this process rarely
+    calls. Their statistics are missing or outdated, so this class has a rule of its own.
+    """
+
+    def __init__(self, endpoint: TrackedEndpoint) -> None:
+        self.endpoint = endpoint
+        self._failures = self._began_ns = 0
+
+    def note_served(self) -> None:
+        self._failures = 0
+
+    def note_failure(self, peers: Sequence[TrackedEndpoint], now_ns: int) -> str:
+        """Record a failed or rejected call, and return the reason to eject the instance, or ""."""
+        if not self._failures:
+            self._began_ns = now_ns
+        self._failures += 1
+        is_broken = self._failures >= _BROKEN_FAILURES and now_ns - self._began_ns >= _BROKEN_NS
+        has_alternative = any(
+            max(each.ejection.last_failure_ns, each.overload.until_ns) < self._began_ns
+            for each in peers
+        )
+        return "it failed several calls in a row" if is_broken and has_alternative else ""
 
 
 def digest_of(key: AffinityKey) -> bytes:

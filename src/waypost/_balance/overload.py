@@ -76,18 +76,11 @@ class Overload(msgspec.Struct, gc=False, eq=False):
         self.rejections, self.accepted_ns = 0, now_ns
         self.rate = min(self.rate, _RECOVERING_RATE) * (1 - _STEP)
 
-    def why_broken(self, peers: Sequence[Self], now_ns: int, *, gets_all_calls: bool) -> str:
-        """Return the reason to eject an instance that has just rejected a call, or "".
-
-        If the instance gets all calls, its peers have had no chance to succeed in the meantime.
-        """
+    def why_broken(self, peers: Sequence[Self], now_ns: int) -> str:
+        """Return the reason to eject an instance that has just rejected a call, or ""."""
         if self.rejections < _BROKEN_REJECTIONS or now_ns - self.began_ns < _BROKEN_NS:
             return ""
-        rates = [
-            each.rate
-            for each in peers
-            if each.accepted_ns > self.began_ns or (gets_all_calls and not each.rejections)
-        ]
+        rates = [each.rate for each in peers if each.accepted_ns > self.began_ns]
         if rates and fmean(rates) ** self.rejections < UNLIKELY:
             return "it rejects every call, and other instances do not"
         return ""

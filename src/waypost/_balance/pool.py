@@ -15,7 +15,7 @@ from math import ceil
 from typing import NoReturn
 
 from waypost._balance import outliers
-from waypost._balance.affinity import AffinityKey, CallerKey, digest_of
+from waypost._balance.affinity import AffinityKey, CallerKey, CallersInstance, digest_of
 from waypost._balance.custom import PolicyFunction
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.explanation import Candidate, Choice
@@ -130,7 +130,7 @@ class ServicePool:
         self.pick_now = self._refuse
         self.emptied_ns = -NEVER
         self._has_keys = False
-        self._callers_instance: TrackedEndpoint | None = None
+        self._callers_instance: CallersInstance | None = None
         self._why_none = why_none(service, ())
 
     def set_policy(self, policy: PolicyName | PolicyFunction) -> None:
@@ -275,14 +275,14 @@ class ServicePool:
             return self.pick_now()
         self._has_keys, endpoint = True, self._first_group(digest).pick(digest)
         if isinstance(key, CallerKey):
-            self._callers_instance = endpoint
+            self._callers_instance = CallersInstance(endpoint)
         return endpoint
 
     @property
     def callers_instance(self) -> TrackedEndpoint | None:
         """The instance that a ``CallerKey`` has used, for as long as it may keep that instance."""
-        endpoint = self._callers_instance
-        return endpoint if endpoint and self._routing.accepts_keys(endpoint) else None
+        own = self._callers_instance
+        return own.endpoint if own and self._routing.accepts_keys(own.endpoint) else None
 
     def safer_than(self, picked: TrackedEndpoint) -> TrackedEndpoint:
         """Replace a pick that has ``skips``, for a call that could not be repeated.
@@ -374,6 +374,11 @@ class ServicePool:
         if isinstance(policy := self._routing.group_of(endpoint).policy, LeastResponseTime):
             policy.note_call(endpoint, elapsed_ns, self._latency.usual_ns, now_ns)
         why = self._judge(endpoint, elapsed_ns, outcome, now_ns)
+        if (own := self._callers_instance) and own.endpoint is endpoint:
+            if outcome in ("success", "client_error"):
+                own.note_served()
+            elif not (why and outcome == "failed_before_sending"):  # A refusal needs no comparison.
+                why = own.note_failure(sample_of(self._routing.rivals(endpoint)[0]), now_ns)
         if outcome != "failed_before_sending":
             failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
             endpoint.skips = min(failures * _SKIPS_PER_FAILURE, _SKIPS_MAX)
@@ -421,11 +426,7 @@ class ServicePool:
                 self._spills_until_ns = now_ns + _SPILL_NS
             if now_ns - endpoint.overload.began_ns < SLOW_FACTOR * self._latency.usual_ns:
                 return ""  # The instance may be full of calls that it has accepted.
-            return endpoint.overload.why_broken(
-                [each.overload for each in peers],
-                now_ns,
-                gets_all_calls=endpoint is self._callers_instance,
-            )
+            return endpoint.overload.why_broken([each.overload for each in peers], now_ns)
         failure: outliers.Failure = "unsent"
         if outcome != "failed_before_sending":
             failure = outliers.kind_of_sent_failure(

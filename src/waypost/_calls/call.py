@@ -218,9 +218,18 @@ class BalancedCall(ABC, Generic[_R]):
         avoided = route.tls_picker.avoided(route.service.pool) if self.needs_tls else ()
         step = failover.next_step(frozenset(avoided))
         self.limit_to_time_left()
-        if isinstance(step, Return) and self._report is not None:
-            self._report.gave_up = step.why
+        if isinstance(step, Return):
+            self._explain(step.why)
         return step
+
+    def _explain(self, why: str) -> None:
+        if self._report is not None:
+            self._report.gave_up = why
+        if isinstance(self._result, Exception):
+            # The caller's own code does not show the limits that the service has set.
+            values, names = self.settings.values, ("attempt_timeout", "deadline", "wait")
+            limits = "".join(f" The setting {n} is {values[n]:g} s." for n in names if values[n])
+            self._result.add_note(f"Waypost made no further attempt, because {why}.{limits}")
 
     def limit_to_time_left(self) -> None:
         left_s = self.ends_s - monotonic()

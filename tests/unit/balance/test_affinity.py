@@ -213,13 +213,29 @@ def test_caller_leaves_its_instance_for_good(cause: str) -> None:
     for _ in range(2 * (cause == "ejection")):
         consumer.call(CALLER, "failed_before_sending")
 
-    for _ in range(3 * (cause == "503")):
+    for _ in range(5 * (cause == "503")):
         consumer.call(CALLER, "overloaded")
 
     assert consumer.call(CALLER) == "b0"
     consumer.now_ns += 60 * SECOND
     consumer.pool.replace(records, rule=RoutingRule({"a": 99, "b": 1}))
     assert consumer.call(CALLER) == "b0"
+
+
+@pytest.mark.parametrize("is_general", [False, True])
+def test_caller_leaves_only_an_instance_that_alone_fails_every_call(is_general: bool) -> None:
+    consumer = Consumer(replicas(2))
+    home = consumer.call(CALLER)
+    other = consumer.pool.pick_except([home])
+    for number in range(41):  # One path fails everywhere.
+        assert consumer.call(CALLER, "failed_after_sending" if number % 2 else "success") == home
+    consumer.pool.learn(other, 1_000, "failed_after_sending")
+    for _ in range(5):
+        assert consumer.call(CALLER, "failed_after_sending") == home
+        if is_general:
+            consumer.pool.learn(other, 1_000, "failed_after_sending")
+
+    assert consumer.call(CALLER) == (home if is_general else other.id)
 
 
 @pytest.mark.parametrize("key", [None, "", b""])
