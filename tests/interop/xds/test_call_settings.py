@@ -68,6 +68,7 @@ def test_envoy_keeps_each_key_on_one_instance(node: Node, gateway: Gateway) -> N
 
 
 def test_envoy_keeps_a_split_under_every_policy(node: Node, gateway: Gateway) -> None:
+    """Envoy 1.40 delays a changed cluster until it gets its endpoints ("Resource warming")."""
     for name in "ab":
         gateway.register(gateway.provider(name), version=name)
     node.split({"a": 80, "b": 20})
@@ -157,6 +158,7 @@ def client(
 
 
 def test_grpc_divides_keys_by_the_split(node: Node, client: Caller) -> None:
+    """The ring hash of grpcio 1.86 multiplies locality and endpoint weights (gRFC A42)."""
     node.register("orders", "c", version="a")
     rows = node.collect_rows()
     node.split({"a": 75, "b": 25})

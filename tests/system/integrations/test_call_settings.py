@@ -102,7 +102,7 @@ async def test_calls_fail_at_once_after_an_expired_wait_until_one_succeeds(
             for reason in "no instance appeared in time", "an earlier wait":
                 with (
                     waypost.explain() as reports,
-                    pytest.raises(Exception, match="(?s)No instance.*wait is 0.2 s"),
+                    pytest.raises(Exception, match=r"(?s)No instance.*wait is 0.2 s"),
                 ):
                     await call("POST", URL)
                 assert reports[0].gave_up.startswith(reason)
