@@ -268,7 +268,7 @@ def test_wrapped_program_is_registered_once_the_grant_is_added(
     register = ("run", "web", "--port", port, "--json", "--", "sleep", "3600")
 
     with cli.start(*register, server=f"{TOKEN}@{open_server}") as wrapper:
-        wrapper.wait_for_stderr("will be retried")
+        wrapper.wait_for_stderr("will keep retrying")
         assert cli.run(*allow, "--register", "web", "--replace", server=admin).code == 0
 
         assert wrapper.read_json()["event"] == "registered"

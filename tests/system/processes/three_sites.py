@@ -155,7 +155,8 @@ class Trial:
     @contextlib.asynccontextmanager
     async def calling(self, service: str) -> AsyncIterator[dict[str, float]]:
         counts, is_stopped = {"calls": 0, "failed": 0, "slowest_s": 0.0}, False
-        transport = waypost.httpx.AsyncTransport(waypost.Balancer(self.registry))
+        # Without the attempt timeout, a call that is open when its link is cut would fail.
+        transport = waypost.httpx.AsyncTransport(waypost.Balancer(self.registry, attempt_timeout=2))
 
         async def call() -> None:
             while not is_stopped:
