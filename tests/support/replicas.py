@@ -16,8 +16,6 @@ import waypost
 from tests.support.waiting import wait_until
 from waypost._protocol import certificates
 
-SLOW_S = 0.4
-"""The duration of a "slow" response."""
 CLOSE_DELAY_S = 0.02
 """The delay before a fault closes the connection, so that the client first reads the headers."""
 
@@ -36,11 +34,9 @@ class Replicas:
         self.bodies: list[bytes] = []
         self.connections: dict[asyncio.Task[Any], int] = {}
         self.resume = asyncio.Event()
-        """Set this event to complete the responses of the faults "streams" and "waits"."""
+        """Set this event to complete the responses of the fault "streams"."""
         self.rejects_connections = False
         self.accepted = 0
-        self.ignores_first = False
-        """Whether the first connection is never read."""
 
     def balancer(self, **options: Any) -> waypost.Balancer:
         addresses = ",".join(f"127.0.0.1:{port}" for port in self.ports)
@@ -50,8 +46,6 @@ class Replicas:
         self.connections[asyncio.current_task()] = port = writer.get_extra_info("sockname")[1]
         self.accepted += 1
         with suppress(EOFError, OSError, asyncio.CancelledError):
-            if self.ignores_first and self.accepted == 1:
-                await asyncio.Future()
             while not self.rejects_connections:
                 head = (await reader.readuntil(b"\r\n\r\n")).lower()
                 length = re.search(rb"content-length: (\d+)", head)
@@ -85,12 +79,9 @@ class Replicas:
             await self.resume.wait()
             writer.write(b"1\r\nb\r\n0\r\n\r\n")
             return
-        if fault.startswith("waits"):  # "waits 502" responds with that status afterwards.
-            await self.resume.wait()
-            fault = fault.removeprefix("waits").strip()
         if fault == "hangs":
             await asyncio.Future()
-        await asyncio.sleep(SLOW_S if fault == "slow" else 0)
+        await asyncio.sleep(0)
         status = f"{fault} Fault" if fault[:3].isdigit() else "200 OK"
         if "/" in fault:
             status = f"302 Found\r\nLocation: {fault}\r\nSet-Cookie: seen=1; Path=/"

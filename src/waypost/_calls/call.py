@@ -309,8 +309,7 @@ class BalancedCall(ABC, Generic[_R]):
             service.end(started, outcome, status, is_timed=self.is_timed, has_response=has_response)
         if outcome in FINAL_OUTCOMES:
             self._note_served(started)
-        if self._report is not None:
-            self._report_attempt(started, error)
+        self._report_attempt(started, error)
 
     def release(self, started: StartedCall, error: str) -> None:
         """End an attempt without recording it as a success or a failure of the instance."""

@@ -48,15 +48,10 @@ def with_method(base: Any, name: str, method: Any) -> Any:
     return type(base.__name__, (base,), {name: method})
 
 
-def _is_older(library: Any, oldest: tuple[int, ...]) -> bool:
-    """Compare a library's version. A part such as "0rc1" counts as 0."""
-    parts = library.__version__.split(".")
-    return tuple(int(part) if part.isdigit() else 0 for part in parts) < oldest
-
-
 def require(library: Any, oldest: tuple[int, ...]) -> None:
     """Raise an error if a library is older than its extra in ``pyproject.toml`` allows."""
-    if _is_older(library, oldest):
+    parts = library.__version__.split(".")  # A part such as "0rc1" counts as 0.
+    if tuple(int(part) if part.isdigit() else 0 for part in parts) < oldest:
         name, version = library.__name__, ".".join(map(str, oldest))
         raise UnsupportedVersionError(
             f"{name} {library.__version__} is too old to call hosts that end in .waypost. If the "

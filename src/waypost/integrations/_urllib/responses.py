@@ -1,4 +1,4 @@
-"""Keeps the time limit of an attempt from the body of an ``http.client`` response."""
+"""Ends an attempt's time limit once ``http.client`` has read the response headers."""
 
 from typing import Any
 
