@@ -18,7 +18,7 @@ import httpx2
 
 import waypost
 from benchmarks.clusters import NAMES, OurCluster, our_cluster
-from waypost._server.runtime.event_loop import new_event_loop
+from waypost._net.event_loop import new_event_loop
 
 INSTANCES = 20
 PROVIDERS = 5

@@ -22,7 +22,7 @@ from benchmarks.deployed import servers
 from benchmarks.deployed.servers import INSTANCE, Server
 from benchmarks.idle import processor_ns
 from benchmarks.servers import PYTHON
-from waypost._server.transport.fd_limits import raise_files_max
+from waypost._net.open_files import raise_files_max
 
 INSTANCES = 30_000
 REQUESTS = 1_000

@@ -31,10 +31,10 @@ from benchmarks.clusters import NAMES, OurCluster
 from benchmarks.idle import processor_ns
 from benchmarks.servers import ours
 from waypost._client.connection import ClientOrigin, Connection, open_connection
+from waypost._net.open_files import raise_files_max
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport, bucket_of
-from waypost._server.transport.fd_limits import raise_files_max
 
 CALL_RATIO_MAX, CORE_SHARE_MAX = 1.03, 0.05
 PAIRS, CALLS = 301, 25

@@ -79,7 +79,7 @@ def loop_factory(request: pytest.FixtureRequest) -> Callable[[], asyncio.Abstrac
 
         return lambda: new_virtual_loop(request.node)
     if _entry_for(request.path, ON_SERVER_LOOP):
-        from waypost._server.runtime.event_loop import new_event_loop
+        from waypost._net.event_loop import new_event_loop
 
         return new_event_loop
     return asyncio.new_event_loop

@@ -17,7 +17,7 @@ from benchmarks.calls import parts
 from benchmarks.calls.deployment import Deployment
 from benchmarks.calls.report import print_table
 from benchmarks.deployed.servers import Processes
-from waypost._server.transport.fd_limits import raise_files_max
+from waypost._net.open_files import raise_files_max
 
 PARTS = {"quiet": parts.quiet, "busy": parts.busy, "start": parts.start, "churn": parts.churn}
 LIBRARIES = ("httpx", "httpx-async", "requests", "aiohttp")

@@ -11,9 +11,9 @@ from tests.support.clients.consul.programs import PY_CONSUL, python_program
 from tests.support.clients.nacos.programs import Client
 from tests.support.ports import free_ports
 from tests.support.waiting import poll_until
+from waypost._net.event_loop import new_event_loop
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
-from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Instance
 
 HOSTS = {"127.0.0.2": "1", "127.0.0.3": "2", "127.0.0.4": "2", "127.0.0.5": "3"}

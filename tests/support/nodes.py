@@ -17,11 +17,11 @@ from unittest.mock import AsyncMock, patch
 import httpx2
 
 from tests.support.waiting import TIMEOUT_S
+from waypost._net.event_loop import new_event_loop
 from waypost._protocol.host_port import split_host_port
 from waypost._server.app import Server, ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
-from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Health, Instance
 
 UNVERIFIED = httpx2.create_ssl_context(verify=False)

@@ -22,11 +22,11 @@ from waypost._cli.serve.log import log_to_stderr
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
 from waypost._client import signals
+from waypost._net.event_loop import new_event_loop
+from waypost._net.open_files import raise_files_max
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.agent.app import Agent, AgentConfig
-from waypost._server.runtime.event_loop import new_event_loop
 from waypost._server.transport.allowed_addresses import Network
-from waypost._server.transport.fd_limits import raise_files_max
 
 _PORT = click.IntRange(0, 65_535)
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from waypost._net.event_loop import new_standard_loop
 from waypost._protocol.diagnostics import BackupSchedule
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.ip import is_loopback
@@ -76,7 +77,6 @@ from waypost._server.registry.metrics import metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
-from waypost._server.runtime.event_loop import new_standard_loop
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer

@@ -14,10 +14,10 @@ from tests.interop.lifecycle import INSTANCE_IDS, SERVICE
 from tests.support.clients.program import SHUTDOWN_POLL_S, Program
 from tests.support.downloads import conda_environment, installed
 from tests.support.ports import free_ports
+from waypost._net.event_loop import new_event_loop
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
-from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Health, Instance
 
 HOSTS = {instance_id: f"127.0.0.{at}" for at, instance_id in enumerate(INSTANCE_IDS, 2)}

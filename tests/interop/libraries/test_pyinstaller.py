@@ -101,7 +101,7 @@ server.stop(0)
 from waypost._protocol.exact_version import exact_version
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
-from waypost._server.runtime.event_loop import new_event_loop
+from waypost._net.event_loop import new_event_loop
 
 config = ServerConfig(native_port=0, http_port=0, xds_port=0)
 node = ServerThread(config, loop_factory=new_event_loop).start()

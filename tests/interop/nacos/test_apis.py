@@ -15,10 +15,10 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, Discovery
 import waypost
 from tests.support.clients.nacos.programs import Client
 from tests.support.clients.secured_registry import Secured, registry  # noqa: F401
+from waypost._net.event_loop import new_event_loop
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
-from waypost._server.runtime.event_loop import new_event_loop
 
 pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
 

@@ -10,12 +10,12 @@ from tests.support.clients.xds.programs import (
     python_client,
 )
 from tests.support.clients.xds.providers import Provider
+from waypost._net.event_loop import new_event_loop
 from waypost._protocol.commands import Command
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import InstanceCounts
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
-from waypost._server.runtime.event_loop import new_event_loop
 from waypost.model import Health, Instance
 
 Make = Callable[[Path, list[str], str], Caller]

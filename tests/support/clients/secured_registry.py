@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import Cli
+from waypost._net.event_loop import new_event_loop
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
-from waypost._server.runtime.event_loop import new_event_loop
 
 
 class Secured:

@@ -19,11 +19,11 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.contract.engines import Engine
 from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
+from waypost._net.event_loop import new_event_loop
 from waypost._protocol.commands import Command, Deregister
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.wire import NodeStatus, Resolve
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.runtime.event_loop import new_event_loop
 from waypost.errors import Unavailable, WaypostError
 
 _T = TypeVar("_T")

@@ -40,6 +40,8 @@ from waypost._cli.serve.options import (
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
 from waypost._client import signals
+from waypost._net.event_loop import new_event_loop
+from waypost._net.open_files import raise_files_max
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.member_names import is_member_name
@@ -48,10 +50,8 @@ from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
-from waypost._server.runtime.event_loop import new_event_loop
 from waypost._server.runtime.garbage import collect_garbage, tune_gc
 from waypost._server.runtime.scheduler import scheduler
-from waypost._server.transport.fd_limits import raise_files_max
 from waypost.errors import WaypostError
 
 LOOPBACK: Final = "127.0.0.1"

@@ -10,11 +10,11 @@ descriptor, so opening a file yields a lower bound on the number of descriptors 
 
 import logging
 import os
-import sys
 import time
 from typing import Final
 
 from waypost._log_limit import LogLimit
+from waypost._net.open_files import files_max
 
 log = logging.getLogger("waypost.server")
 
@@ -24,51 +24,11 @@ RESERVE_SHARE: Final = 8
 Clients cannot use one eighth of the descriptors, which leaves room for log files, peer connections
 and health probes.
 """
-UNKNOWN: Final = 8192
-"""The open-file limit to assume on Windows, which has no ``getrlimit``.
-
-The value is the limit of the Windows C runtime, which does not apply to sockets.
-"""
-UNLIMITED: Final = 1 << 20
-"""The open-file limit to use if the system does not impose a limit.
-
-The value is capped because a very high limit can slow down child processes.
-"""
 WARN_EVERY_S: Final = 10.0
 """The minimum time between warnings about rejected clients.
 
 Without this limit, a flood of connections would also flood the log.
 """
-
-
-def files_max() -> int:
-    """Return the maximum number of files that this process may have open."""
-    if sys.platform == "win32":
-        return UNKNOWN
-    import resource
-
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return UNLIMITED if soft == resource.RLIM_INFINITY else min(soft, UNLIMITED)
-
-
-def raise_files_max() -> None:
-    """Raise this process's open-file limit as far as the system allows."""
-    if sys.platform == "win32":
-        return
-    import resource
-
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY:
-        return
-    wanted = UNLIMITED if hard == resource.RLIM_INFINITY else min(hard, UNLIMITED)
-    # macOS reports no hard limit, but may reject more than kern.maxfilesperproc (see setrlimit(2)).
-    while wanted > soft:
-        try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (ValueError, OSError):
-            wanted //= 2
-        else:
-            return
 
 
 class Files:

@@ -17,10 +17,11 @@ from collections import Counter, deque
 from collections.abc import Callable, Hashable
 from typing import Final, Literal
 
+from waypost._net.open_files import files_max
 from waypost._protocol.ip import is_loopback
 from waypost._server.indexes import add_count
 from waypost._server.transport.allowed_addresses import network_of
-from waypost._server.transport.fd_limits import RESERVE_SHARE, files_max
+from waypost._server.transport.fd_limits import RESERVE_SHARE
 
 log = logging.getLogger("waypost.server")
 

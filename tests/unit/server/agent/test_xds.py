@@ -19,6 +19,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.agent.test_logins import TOKEN, allow_briefly, expire, through
 from tests.unit.server.api.xds.grpc_client import ports
 from tests.unit.server.api.xds.test_drains import LONG_MS, begin_drain
+from waypost._net.open_files import files_max
 from waypost._protocol.call_settings import CallSettings
 from waypost._protocol.commands import Apply
 from waypost._protocol.declarations import DeclaredService
@@ -37,7 +38,7 @@ from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import principal_of, using_principal
-from waypost._server.transport.fd_limits import Files, files_max
+from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Unauthenticated
 from waypost.model import Instance
 

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from waypost._server.transport.fd_limits import UNLIMITED, Files, raise_files_max
+from waypost._net.open_files import UNLIMITED, raise_files_max
+from waypost._server.transport.fd_limits import Files
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ from functools import partial
 from time import monotonic, perf_counter
 from typing import Final, cast
 
+from waypost._net.request_parser import MalformedRequest, ProxyRequest
 from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.open_connections import FULL, HttpConnections
 from waypost._server.api.http_server.request import (
@@ -31,11 +32,7 @@ from waypost._server.api.http_server.request import (
     Request,
     RequestHead,
 )
-from waypost._server.api.http_server.request_parser import (
-    MalformedRequest,
-    ProxyRequest,
-    RequestParser,
-)
+from waypost._server.api.http_server.request_parser import RequestParser
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
 from waypost._server.api.http_server.tokens import sent_token, unparsed_token
 from waypost._server.features.checks.agent_sessions import ForwardingAgent

@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
+from waypost._net.open_files import files_max
 from waypost._protocol.diagnostics import Cause
 from waypost._protocol.health_checks import MAINTENANCES
 from waypost._protocol.problems import NodeProblem, Severity
@@ -26,7 +27,6 @@ from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import Shows, per_service
 from waypost._server.runtime.scheduler import scheduler
-from waypost._server.transport.fd_limits import files_max
 from waypost.model import (
     Record,
     Revision,

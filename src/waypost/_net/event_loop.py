@@ -1,4 +1,4 @@
-"""Choose the event loop of a node or an agent."""
+"""Choose the event loop of a node, an agent or a proxy."""
 
 import asyncio
 import select

@@ -1,0 +1,1 @@
+"""The code that the server and the proxy share to serve many connections."""

@@ -1,0 +1,45 @@
+"""Read and raise the open-file limit of this process."""
+
+import sys
+from typing import Final
+
+UNKNOWN: Final = 8192
+"""The open-file limit to assume on Windows, which has no ``getrlimit``.
+
+The value is the limit of the Windows C runtime, which does not apply to sockets.
+"""
+UNLIMITED: Final = 1 << 20
+"""The open-file limit to use if the system does not impose a limit.
+
+The value is capped because a very high limit can slow down child processes.
+"""
+
+
+def files_max() -> int:
+    """Return the maximum number of files that this process may have open."""
+    if sys.platform == "win32":
+        return UNKNOWN
+    import resource
+
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return UNLIMITED if soft == resource.RLIM_INFINITY else min(soft, UNLIMITED)
+
+
+def raise_files_max() -> None:
+    """Raise this process's open-file limit as far as the system allows."""
+    if sys.platform == "win32":
+        return
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return
+    wanted = UNLIMITED if hard == resource.RLIM_INFINITY else min(hard, UNLIMITED)
+    # macOS reports no hard limit, but may reject more than kern.maxfilesperproc (see setrlimit(2)).
+    while wanted > soft:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except (ValueError, OSError):
+            wanted //= 2
+        else:
+            return

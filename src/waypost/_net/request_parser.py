@@ -1,0 +1,86 @@
+"""The base of the request parsers of the server and the proxy.
+
+The parser is ``httptools``, which wraps llhttp, the strict parser from Node.js. This module adds
+the requests that llhttp cannot parse: those with an unknown method, and those that offer an
+upgrade.
+"""
+
+import re
+from abc import ABC, abstractmethod
+from typing import Final
+
+import httptools
+
+_UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
+
+
+class MalformedRequest(Exception):
+    """The input is not valid HTTP/1.1."""
+
+
+class ProxyRequest(Exception):
+    """The client has sent CONNECT."""
+
+
+class BaseRequestParser(ABC):
+    """The parser of one connection. ``httptools`` calls the methods that start with ``on_``."""
+
+    def __init__(self) -> None:
+        self._parser = httptools.HttpRequestParser(self)
+        self._url = b""
+        self.unknown_method = b""
+        """The request's original method, if llhttp does not support it."""
+        self.unfinished_bytes = 0
+        """The approximate size of the unfinished head, chunk header or trailers.
+
+        The connection adds to it, and the parser resets it.
+        """
+        self.is_in_request = False
+        self._parsed_count = 0
+        """The number of requests that llhttp has finished, which a subclass counts."""
+
+    def feed(self, data: bytes) -> bytes | None:
+        """Parse input. Return the input to feed instead if llhttp needs it in another form.
+
+        Raises:
+            MalformedRequest: The input is invalid. The requests before it have been received.
+            ProxyRequest: The input has a CONNECT request.
+        """
+        was_in_request, parsed_count = self.is_in_request, self._parsed_count
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserUpgrade as upgrade:
+            return self._after_upgrade_offer(data[upgrade.args[0] :])
+        except httptools.HttpParserError as error:
+            # The parser doesn't report the position, so only the start of the data can be retried.
+            is_at_start = not was_in_request and self._parsed_count == parsed_count
+            is_method = isinstance(error, httptools.HttpParserInvalidMethodError)
+            if not (is_method and is_at_start and (found := _UNKNOWN_METHOD.match(data))):
+                raise MalformedRequest(f"The request is not valid HTTP/1.1 ({error}).") from None
+            self.unknown_method = found[1]
+            self._parser = httptools.HttpRequestParser(self)
+            return b"PATCH" + data[found.end(1) :]
+        return None
+
+    def on_message_begin(self) -> None:
+        self.is_in_request, self.unfinished_bytes = True, 0
+
+    def on_url(self, url: bytes) -> None:
+        self._url += url
+
+    @abstractmethod
+    def _take_lines_without_upgrade(self) -> list[bytes]:
+        """Return the header lines other than ``Upgrade``, and forget the current head."""
+
+    def _after_upgrade_offer(self, rest: bytes) -> bytes | None:
+        """Return the input without the offer, and prepare to parse its head again.
+
+        Java's HTTP client offers an upgrade to HTTP/2 in its first requests. The parser skips the
+        body of any upgrade request, so the body would otherwise be lost.
+        """
+        method, version = self._parser.get_method(), self._parser.get_http_version()
+        if method == b"CONNECT":
+            raise ProxyRequest("This server is not a proxy.")
+        first = b"%s %s HTTP/%s" % (method, self._url, version.encode())
+        self._parser = httptools.HttpRequestParser(self)
+        return b"\r\n".join((first, *self._take_lines_without_upgrade(), b"", rest))
