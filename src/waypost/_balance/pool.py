@@ -350,6 +350,10 @@ class ServicePool:
         assert endpoint.in_flight >= 0, "Each call must be started once and ended once."
         self.learn(endpoint, elapsed_ns, outcome)
 
+    def is_slow(self, elapsed_ns: float) -> bool:
+        """Return True if a response usually arrives in much less than this time."""
+        return elapsed_ns > SLOW_FACTOR * self._latency.usual_ns
+
     def note_overdue(self, endpoint: TrackedEndpoint, began_ns: int) -> None:
         """Count an open call as a failure if only other instances have responded since it began.
 

@@ -281,6 +281,14 @@ class BalancedCall(ABC, Generic[_R]):
         half_s = (self.ends_s - self.began_s) / 2
         return CONNECT_S if half_s >= CONNECT_S else max(half_s, _CONNECT_S_MIN)
 
+    def forbid_resend(self) -> None:
+        """Record that the body has become too large to keep for another attempt."""
+        self.can_resend = self.is_idempotent = self.failover.state.is_idempotent = False
+
+    def is_overdue(self, waited_s: float) -> bool:
+        """Return True if a caller that stops waiting after this time has probably timed out."""
+        return waited_s >= PATIENCE_S and self.route.service.pool.is_slow(waited_s * 1e9)
+
     def begin(self, endpoint: TrackedEndpoint) -> StartedCall:
         self.tried += (endpoint.id,)
         service = self.route.service

@@ -49,6 +49,10 @@ The verdict expires because an idle timeout or a restart also closes a connectio
 _EVENT_STREAMS: Final = ("text/event-stream", "application/x-ndjson", "application/jsonl")
 
 
+def is_event_stream(content_type: str) -> bool:
+    return content_type.lower().startswith(_EVENT_STREAMS)
+
+
 def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[[], bool]) -> bool:
     """Return True if the server may be closing an idle connection. Learn from one that is open."""
     now_s = monotonic()
@@ -92,7 +96,7 @@ class Reuse:
 
     def _watch(self, content_type: str, is_closed: Callable[[], object]) -> Iterator[float]:
         """Yield the pauses that are needed to learn the server's behavior, if it is unknown."""
-        if self._is_trusted or not content_type.lower().startswith(_EVENT_STREAMS):
+        if self._is_trusted or not is_event_stream(content_type):
             return
         # Count pauses instead of time, so that a stalled event loop still gets to read the socket.
         for _ in range(round(WATCH_S / _POLL_S)):

@@ -179,21 +179,3 @@ def report_failure(error: WaypostError, what: str, server: str) -> int:
         where = "" if server.startswith("@") else f" at {server}"
         warn(with_cause(f"Cannot {what}{where}", error.message))
     return exit_code_of(error)
-
-
-def log_warnings() -> None:
-    """Send the client library's warnings to stderr."""
-    import logging
-
-    from waypost._cli.serve.log import OneLine
-
-    handler = logging.StreamHandler()
-    handler.setFormatter(OneLine("waypost: %(message)s"))
-    logging.getLogger("waypost").addHandler(handler)
-
-
-def log_events() -> None:
-    """Enable logging of informational events, such as disconnects and reconnects."""
-    import logging
-
-    logging.getLogger("waypost").setLevel(logging.INFO)

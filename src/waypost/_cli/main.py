@@ -27,6 +27,7 @@ GROUPS: Final = {
     "Get started": {
         "serve": "waypost._cli.serve.command:serve",
         "run": "waypost._cli.run.command:run",
+        "proxy": "waypost._cli.proxy:proxy",
         "demo": "waypost._cli.demo:demo",
         "ui": "waypost._cli.ui:ui",
         "doctor": "waypost._cli.doctor:doctor",

@@ -64,6 +64,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--check-interval", "--check"),
         Needs("--port --host --id --weight --tag --meta --ttl --check --mcp --a2a", "NAME"),
         Needs("--drain --linger --stop-signal --load-from --ready-port", "NAME"),
+        Needs("--allow-host --upstream-ca", "--upstream"),
     ),
     "secure": (Excludes("--back", "--enforce --anyway"),),
     "serve": (

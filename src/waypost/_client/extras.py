@@ -1,4 +1,4 @@
-"""Checks for the optional dependencies of the server and the integrations."""
+"""Checks for the optional dependencies of the server, the proxy and the integrations."""
 
 import sys
 from importlib.util import find_spec
@@ -28,6 +28,15 @@ def require_server() -> None:
     """Raise ``Rejected`` if the server cannot run here. Call this before importing the server."""
     if problem := server_problem():
         raise Rejected(problem)
+
+
+def require_proxy() -> None:
+    """Raise ``Rejected`` if the proxy cannot run here."""
+    if find_spec("httptools") is None:
+        raise Rejected(
+            "The proxy's dependencies are not installed. Run pip install './waypost[proxy]', "
+            "where ./waypost is your clone of the repository."
+        )
 
 
 def not_bundled(module: str) -> str:

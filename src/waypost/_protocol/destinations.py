@@ -65,6 +65,12 @@ def destination_of(
     return Destination(host, port, False, name, authority, True)
 
 
+def tcp_destination_of(instance: Instance, wanted: int | None) -> Destination:
+    """Return the destination of a connection whose protocol and TLS are the caller's own."""
+    port = wanted if wanted and wanted in instance.ports.values() else instance.port
+    return Destination(instance.host, port, False, "", "", False)
+
+
 def offers_tls(instance: Instance) -> bool:
     """Return True if the instance declares TLS for its main port, or has a port for HTTPS."""
     return _port_of(instance, None, needs_tls=True)[1]

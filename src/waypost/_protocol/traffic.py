@@ -53,10 +53,11 @@ ROWS_PER_REPORT_MAX: Final = 200
 REPORT_BYTES_MAX: Final = 256 << 10
 """The maximum size of a report, which leaves room for full histograms and long names."""
 
-TrafficSource = Literal["python", "envoy", "grpc", "log", "provider"]
+TrafficSource = Literal["python", "proxy", "envoy", "grpc", "log", "provider"]
 """The kind of program that has counted the attempts.
 
 - ``python``: a consumer that uses Waypost's client.
+- ``proxy``: a consumer in any language, through Waypost's local proxy.
 - ``envoy``: Envoy, through its access log service.
 - ``grpc``: a proxyless gRPC client, through its load reports.
 - ``log``: a gateway, through its access log.

@@ -18,6 +18,9 @@ from typing import Final, Protocol
 
 from waypost._cli.run.supervisor import adopt_orphans, kill_children
 from waypost._cli.terminal import warn
+from waypost._client import signals
+from waypost._serving.processes import descendants
+from waypost._serving.sockets import listeners_of
 
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
@@ -55,6 +58,10 @@ class Program(Protocol):
 
     async def close(self) -> None:
         """Terminate any processes that outlived the program, and wait for them to exit."""
+
+
+Start = Callable[[Callable[[], Awaitable[bool]]], Awaitable[Program]]
+"""Returns the running program. The argument is ``goes_on`` of ``follow_program``."""
 
 
 class _SupervisedProgram:
@@ -179,6 +186,23 @@ async def follow_program(
         number = int(numbers[0])
         raise OSError(number, os.strerror(number))
     return _SupervisedProgram(reader, writer, goes_on)
+
+
+async def follow_unregistered(start: Start) -> Program | OSError:
+    """Forward all signals, and return the program after it has ended, or the error of its start."""
+
+    async def has_daemon() -> bool:
+        return bool(await asyncio.to_thread(lambda: listeners_of(descendants())))
+
+    try:
+        program = await start(has_daemon)
+    except OSError as error:
+        return error
+    signals.on_signals(signals.STOP, program.end)
+    program.pass_signals_on(but=signals.STOP)
+    await program.ended
+    await program.close()
+    return program
 
 
 def report_failed_start(program: str, error: OSError) -> int:

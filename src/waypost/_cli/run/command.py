@@ -1,25 +1,29 @@
 """The ``waypost run`` command, which gives a program the hooks and adapters.
 
-Every Python process of the program is instrumented through ``sitecustomize``. Without a service
-name, the command replaces itself with the program. With one, it stays as the program's parent.
+Every Python process of the program is instrumented through ``sitecustomize``. With a service name
+or an upstream, the command stays as the program's parent. Otherwise, the program replaces it.
 
 The time before the program starts prolongs every restart, so the client is imported afterward.
 """
 
 import os
 import signal
+import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
 
 from waypost._cli.options import Word, duration, is_given
+from waypost._cli.proxy import announcement, proxy_options, serving
 from waypost._cli.run.register import instance_options, settings_of
 from waypost._cli.run.supervisor import die_of, fork_supervisor
+from waypost._client.extras import require_proxy
 from waypost._client.variables import (
     LANE_VARIABLE,
     NAMESPACE_VARIABLE,
@@ -30,12 +34,21 @@ from waypost._client.variables import (
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._protocol.connection_string import may_have_token
+from waypost._proxy.upstreams import Upstream, loopback_exemptions, open_fixed, open_in_variable
 from waypost._serving import channel
 from waypost._serving.settings import DRAIN_S, STREAM_S, Settings, service_of
 from waypost._serving.sockets import open_ready_port
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, library_of
+from waypost.model import validate_lane
 
+if TYPE_CHECKING:
+    from waypost._cli.run.child import Program, Start
+
+    _Follow = Coroutine[Any, Any, Program | OSError]
+    """Returns the program after it has ended, or the error if it cannot be run."""
+
+_Sockets = Iterable[socket.socket]
 _LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE}
@@ -75,6 +88,14 @@ class _RunCommand(click.Command):
 @click.option(
     "--port", type=int, help="The port to register. [default: the one that the program listens on]"
 )
+@click.option(
+    "--upstream",
+    multiple=True,
+    metavar="VARIABLE|SERVICE:PORT",
+    help="Let the program call a service through a local port. In a variable, a free port replaces "
+    "a host such as orders.waypost. For fixed ports, see 'waypost proxy'. Can be repeated.",
+)
+@proxy_options
 @click.option(
     "--linger",
     type=duration,
@@ -133,12 +154,14 @@ def run(
     stop_signal: str | None,
     load_from: str,
     no_patch: tuple[str, ...],
+    upstream: tuple[str, ...],
     **options: Any,
 ) -> int | None:
     """Run the program CMD, and register it as an instance of the service NAME.
 
     The instance is registered once it accepts connections, and drained before the program stops. A
-    Python program can also call hosts such as orders.waypost. Without NAME, it only calls.
+    Python program can also call hosts such as orders.waypost, and any other program can with
+    --upstream. Without NAME, the program only calls.
 
     \b
     Exit codes: that of the program, or 126 or 127 if it cannot be run.
@@ -150,52 +173,104 @@ def run(
             "--stop-signal."
         )
     env = _environment(options, no_patch)
-    if name is None:
+    if name is None and not upstream:
         return _replace(command, env)
-    settings = settings_of(name, options)
-    if load_from:  # The streams of a model server end, so they get the whole drain.
-        settings.options.setdefault("drain", DRAIN_S)
-    number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
-    return _supervise(command, env, settings, number, load_from)
+    for_proxy = {key: options.pop(key) for key in ("allow_host", "upstream_ca")} | options
+    settings = None if name is None else settings_of(name, options)
+    upstreams = _open_upstreams(upstream, env)
+    sockets = [each for opened in upstreams for each in opened.sockets]
+    if settings is None:
+        follow = _start_caller(command, env, sockets)
+    else:
+        number = signal.Signals[f"SIG{stop_signal}"] if stop_signal else 0
+        follow = _start_provider(command, env, sockets, settings, number, load_from)
+    caller = name or os.environ.get("WAYPOST_SERVICE") or Path(command[0]).stem
+
+    import asyncio
+
+    from waypost._cli.client_log import log_warnings
+    from waypost._cli.run.child import report_failed_start
+
+    log_warnings()
+    with serving(upstreams, caller, for_proxy) if upstreams else nullcontext():
+        program = asyncio.run(follow)
+    if isinstance(program, OSError):
+        return report_failed_start(command[0], program)
+    if sys.platform != "win32" and (status := program.ended.result()) < 0:
+        die_of(-status)  # Shells and systemd treat an exit code differently.
+    return program.exit_code
 
 
-def _supervise(
-    command: tuple[str, ...],
+def _open_upstreams(texts: Sequence[str], env: dict[str, str]) -> list[Upstream]:
+    """Open the proxy's ports, and add the variables that lead to them to ``env``."""
+    upstreams: list[Upstream] = []
+    if texts:
+        require_proxy()
+        if lane := env.get(LANE_VARIABLE) or os.environ.get(LANE_VARIABLE):
+            validate_lane(lane)
+        env |= loopback_exemptions(os.environ)
+    for text in dict.fromkeys(texts):
+        if "=" in text:
+            raise click.UsageError(
+                "--upstream takes only the name of a variable. Set the variable before the "
+                "command, as in 'URL=http://orders.waypost waypost run --upstream URL -- CMD'."
+            )
+        if ":" in text:
+            upstreams.append(open_fixed(text))
+        else:
+            env[text], opened = open_in_variable(text, os.environ)
+            upstreams += opened
+    for each in upstreams:
+        with suppress(OSError):
+            click.echo(announcement(each), err=True)
+    return upstreams
+
+
+def _start_caller(command: Sequence[str], env: dict[str, str], sockets: _Sockets) -> "_Follow":
+    """Start a program that is not registered."""
+    start = _start(command, env, sockets)
+
+    from waypost._cli.run.child import follow_unregistered
+
+    return follow_unregistered(start)
+
+
+def _start_provider(
+    command: Sequence[str],
     env: dict[str, str],
+    sockets: _Sockets,
     settings: Settings,
     stop_signal: int,
     load_from: str,
-) -> int:
-    """Run the program as a child, keep it registered, and return its exit code."""
+) -> "_Follow":
+    """Start a program, which the returned coroutine keeps registered."""
+    if load_from:  # The streams of a model server end, so they get the whole drain.
+        settings.options.setdefault("drain", DRAIN_S)
     ready_socket = open_ready_port(port) if (port := settings.ready_port()) else None
     os.environ.pop(READY_PORT_VARIABLE, None)
     listener, address = channel.listen()
     env |= {"WAYPOST_SERVICE": settings.name, RUN_VARIABLE: settings.name}
     env |= channel.variable_for(service_of(settings.name), address)
-    if sys.platform != "win32":
-        supervisor = fork_supervisor(command, env, filter(None, (listener, ready_socket)))
+    start = _start(command, env, filter(None, (*sockets, listener, ready_socket)))
 
-    import asyncio
-
-    from waypost._cli.client_calls import log_warnings
-    from waypost._cli.run import child
     from waypost._cli.run.program_server import ProgramServer
-    from waypost._cli.run.provider import RunCommand, Start
+    from waypost._cli.run.provider import RunCommand
 
+    server = ProgramServer(settings, listener, address.secret, load_from)
+    return RunCommand(server, ready_socket, stop_signal).run(start)
+
+
+def _start(command: Sequence[str], env: dict[str, str], sockets: _Sockets) -> "Start":
+    """Start the program as a child that does not hold the ``sockets`` of this process."""
     if sys.platform == "win32":
         from waypost._cli.run.windows import start_program
 
-        start: Start = lambda _: start_program(command, env)  # noqa: E731
-    else:
-        start: Start = partial(child.follow_program, supervisor)
-    log_warnings()
-    server = ProgramServer(settings, listener, address.secret, load_from)
-    program = asyncio.run(RunCommand(server, ready_socket, stop_signal).run(start))
-    if isinstance(program, OSError):
-        return child.report_failed_start(command[0], program)
-    if sys.platform != "win32" and (status := program.ended.result()) < 0:
-        die_of(-status)  # Shells and systemd treat an exit code differently.
-    return program.exit_code
+        return lambda _: start_program(command, env)
+    supervisor = fork_supervisor(command, env, sockets)
+
+    from waypost._cli.run.child import follow_program
+
+    return partial(follow_program, supervisor)
 
 
 def _environment(options: Mapping[str, Any], no_patch: Sequence[str]) -> dict[str, str]:

@@ -10,14 +10,13 @@ import asyncio
 import contextlib
 import signal
 import socket
-from collections.abc import Awaitable, Callable
 from typing import Final
 
 import click
 import msgspec
 
 from waypost._cli import output
-from waypost._cli.client_calls import log_events
+from waypost._cli.client_log import log_events
 from waypost._cli.options import is_json_chosen
 from waypost._cli.run import child
 from waypost._cli.run.program_server import ProgramServer, accepts
@@ -36,9 +35,6 @@ _ENDED_EARLY: Final = (
     "The program exited before the drain was complete, so requests may have failed. Send stop "
     "signals only to 'waypost run' (with systemd, set KillMode=mixed)."
 )
-
-Start = Callable[[Callable[[], Awaitable[bool]]], Awaitable[child.Program]]
-"""Returns the running program. The argument is ``goes_on`` of ``child.follow_program``."""
 
 
 class _Command(Events):
@@ -134,7 +130,7 @@ class RunCommand(_Command):
         self._is_program_stopping = False
         server.stop_program = self._stop_program
 
-    async def run(self, start: Start) -> child.Program | OSError:
+    async def run(self, start: child.Start) -> child.Program | OSError:
         """Return the program after it has ended, or the error if it cannot be run."""
         try:
             program = self._program = await start(self._is_replaced)

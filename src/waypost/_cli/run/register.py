@@ -107,7 +107,8 @@ def register(name: str, **options: Any) -> int | None:
     Exit codes: 0 stopped and deregistered, 3 registry unavailable,
     4 request rejected or id taken over by another instance.
     """
-    from waypost._cli.client_calls import log_warnings, run
+    from waypost._cli.client_calls import run
+    from waypost._cli.client_log import log_warnings
     from waypost._cli.run.provider import RegisterCommand
     from waypost._serving.sockets import open_ready_port
 

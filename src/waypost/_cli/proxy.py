@@ -1,0 +1,145 @@
+"""The ``waypost proxy`` command, and the parts that it shares with ``waypost run --upstream``."""
+
+import os
+import re
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from waypost._cli.options import address_option, json_option, namespace_option, with_options
+from waypost._client.extras import require_proxy
+from waypost._client.variables import LANE_VARIABLE, NAMESPACE_VARIABLE, NO_NAMESPACE
+from waypost._proxy.upstreams import LOOPBACK, Upstream, open_fixed
+
+if TYPE_CHECKING:
+    import ssl
+
+    from waypost._proxy.server import Proxy
+
+
+def _host_pattern(text: str) -> str:
+    if not re.fullmatch(r"\*|(\*\.)?[a-z0-9._-]+|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]+", text.lower()):
+        raise click.BadParameter(
+            f"{text!r} is not a host name. Write shop.example.com or '*.example.com', without a "
+            "scheme or a port."
+        )
+    return text.lower().removesuffix(".")
+
+
+def _trusting(path: str) -> "ssl.SSLContext":
+    import ssl
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The CA may be an intermediate one.
+    try:
+        context.load_verify_locations(path)
+    except OSError as error:
+        why = "it has no certificate" if isinstance(error, ssl.SSLError) else error.strerror
+        raise click.BadParameter(
+            f"Cannot use the file ({why}). Pass a file with CA certificates in PEM format."
+        ) from None
+    return context
+
+
+proxy_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
+    click.option(
+        "--allow-host",
+        type=_host_pattern,
+        multiple=True,
+        metavar="NAME",
+        help="Also forward requests whose Host or Origin has this name, as those from a gateway "
+        "do. '*.example.com' and '*' match many names. Can be repeated.",
+    ),
+    click.option(
+        "--upstream-ca",
+        type=_trusting,
+        metavar="FILE",
+        help="The CA certificates that verify instances with TLS. [default: those of the system]",
+    ),
+)
+
+
+@click.command(short_help="Offer services to any program on local ports.")
+@click.argument("upstream", nargs=-1, required=True)
+@click.option(
+    "--host",
+    default=LOOPBACK,
+    show_default=True,
+    metavar="ADDRESS",
+    help="The address to listen on. Any program that can reach it can call the services.",
+)
+@click.option(
+    "--name",
+    envvar="WAYPOST_SERVICE",
+    default="proxy",
+    help="The caller's name in the dependency graph. [env: WAYPOST_SERVICE; default: proxy]",
+)
+@proxy_options
+@namespace_option
+@address_option
+@json_option
+def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> None:
+    """Listen on a local port for each UPSTREAM, and balance its calls over a service's instances.
+
+    \b
+    orders:9000           HTTP and WebSockets, balanced per request
+    https://orders:9000   the same, with TLS between the proxy and the instances
+    tcp://redis:6379      any other protocol, balanced per connection
+
+    To start a program together with its proxy, use 'waypost run --upstream'.
+    """
+    import asyncio
+
+    from waypost._cli.client_log import log_events, log_warnings
+    from waypost._cli.output import print_event
+    from waypost._cli.systemd import notify_systemd
+    from waypost._client import signals
+    from waypost._client.lanes import own_lane
+    from waypost._client.options import connect_options
+
+    async def wait_for_stop(server: "Proxy") -> None:
+        signals.on_signals({*signals.STOP, *signals.HANGUP}, lambda _: server.stop())
+        for each in upstreams:
+            print_event(announcement(each), "listening", address=each.address, service=each.host)
+        notify_systemd("READY=1")
+        await asyncio.wrap_future(server.ended)
+
+    require_proxy()
+    log_warnings()
+    log_events()
+    # These calls only validate the settings.
+    connect_options(options["server"], namespace=options["namespace"])
+    own_lane()
+    # An unset shell variable must not select all addresses.
+    upstreams = [open_fixed(each, host or LOOPBACK) for each in upstream]
+    with serving(upstreams, name, options) as server:
+        asyncio.run(wait_for_stop(server))
+
+
+def announcement(upstream: Upstream) -> str:
+    unit = "request" if upstream.is_http else "connection"
+    return f"Forwarding {upstream.address} to {upstream.host}, balanced per {unit}."
+
+
+@contextmanager
+def serving(
+    upstreams: Sequence[Upstream], name: str, options: Mapping[str, Any]
+) -> Generator["Proxy"]:
+    """Run the proxy with the options of the current command, as the caller ``name``."""
+    from waypost._calls.balancer import Balancer, close_shared_clients
+    from waypost._proxy.server import Proxy
+
+    # The proxy's client reads these variables, like that of a Python program.
+    os.environ["WAYPOST_SERVICE"] = name
+    if options["namespace"] is not None:
+        os.environ[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
+    if options.get("lane"):
+        os.environ[LANE_VARIABLE] = options["lane"]
+    balancer = Balancer(options["server"])
+    try:
+        with Proxy(upstreams, balancer, options["allow_host"], options["upstream_ca"]) as server:
+            yield server
+    finally:  # The last traffic report must leave, although a signal may end this process next.
+        close_shared_clients()

@@ -1,0 +1,148 @@
+"""A caller's HTTP connection, whose requests are forwarded one after another."""
+
+import asyncio
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+from waypost._calls.open_websocket import OpenWebSocket
+from waypost._proxy.connection import Connection
+from waypost._proxy.exchange import Exchange
+from waypost._proxy.hosts import Hosts
+from waypost._proxy.messages import RequestParser, Response
+from waypost._proxy.port import LocalPort
+from waypost._proxy.tunnel import Tunnel, TunnelEnd
+
+_HALF_CLOSE_S: Final = 0.1
+"""How soon after its request a caller's end of input is a half-close, as from ``nc -N``.
+
+TCP does not show whether such a caller still reads, so the instance gets the half-close too.
+A caller that waits for longer before it closes has given up.
+"""
+_HALF_CLOSED_S_MAX: Final = 60.0
+"""How long a half-closed caller may wait for a response to start, in case it has left after all.
+
+Linux keeps a connection that its program has closed for the same time.
+"""
+_LINGER_S: Final = 5.0
+"""How long unwanted input is discarded before the connection closes, as by default in nginx.
+
+Closing at once would reset the connection, and the caller could lose the response.
+"""
+
+
+class CallerConnection(Connection):
+    _hosts: Hosts
+
+    def __init__(self, port: LocalPort) -> None:
+        super().__init__(port.connections)
+        self._port, self._parser = port, RequestParser()
+        self._exchange: Exchange | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._received_s = 0.0
+        self._is_finished = False
+        """Whether the connection carries no more HTTP messages."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        local = transport.get_extra_info("sockname") or ("", 0)
+        self._hosts = Hosts(self._port.upstream.host, local[:2], self._port.allowed_hosts)
+
+    def data_received(self, data: bytes) -> None:
+        if not self._is_finished:
+            self._received_s = monotonic()
+            self._parser.parse(data)
+            self.advance()
+
+    def advance(self) -> None:
+        if self._is_finished:
+            return
+        parser = self._parser
+        if (exchange := self._exchange) is not None:
+            exchange.advance()
+            if exchange.has_responded and not self._continue_after(exchange):
+                return
+        if self._exchange is None and parser.requests and not self.is_full:
+            self._exchange = Exchange(self._port, self, self._hosts, parser.requests.popleft())
+        # Reading continues after a complete request, to notice a caller that leaves.
+        exchange = self._exchange
+        has_room = exchange is None or exchange.request.is_complete or exchange.has_room
+        if self.is_reading != (has_room and not (parser.requests or parser.unparsed)):
+            self.set_reading(not self.is_reading)
+            self._received_s = monotonic()  # The end of the input may have arrived in a pause.
+
+    def _continue_after(self, exchange: Exchange) -> bool:
+        """Act on the end of a response. Return False if the connection has no more HTTP input."""
+        request, response, parser = exchange.request, exchange.response, self._parser
+        assert response is not None
+        if response.status == 101:
+            self._switch_protocols(exchange, response)
+        elif exchange.instance is not None:  # The upload continues.
+            if not exchange.keeps_alive:
+                self.write_eof()
+        elif exchange.keeps_alive and request.is_complete and not self.has_eof:
+            self._exchange = None
+            if request.upgrade:
+                unparsed, parser.unparsed = parser.unparsed or b"", None
+                parser.parse(unparsed)
+        else:
+            self._exchange, self._is_finished = None, True
+            if self.has_eof or (request.is_complete and not parser.requests):
+                self.transport.close()
+            else:
+                self.write_eof()
+                self.set_reading(True)
+                self._set_timer(_LINGER_S, self.transport.close)
+        return not self._is_finished
+
+    def _switch_protocols(self, exchange: Exchange, response: Response) -> None:
+        self._is_finished, early = True, b"".join(response.body)
+        instance, body = exchange.instance, exchange.open_body
+        if instance is None or body is None or self.transport.is_closing():
+            self.write(early)
+            exchange.break_off()
+            return
+        self._exchange = None
+        is_websocket = response.fields[b"upgrade"].lower() == b"websocket"
+        Tunnel(
+            TunnelEnd.taking_over(self, self._parser.unparsed or b""),
+            TunnelEnd.taking_over(instance, early),
+            body,
+            OpenWebSocket(body) if is_websocket else None,
+        ).advance()
+
+    def eof_received(self) -> bool:
+        self.has_eof = True
+        if (exchange := self._exchange) is None:
+            return False
+        if exchange.request.is_complete and monotonic() - self._received_s < _HALF_CLOSE_S:
+            exchange.request.is_last = True
+            self._set_timer(_HALF_CLOSED_S_MAX, self._give_up)
+            self.advance()
+        else:
+            exchange.break_off()
+        return True
+
+    def _give_up(self) -> None:
+        if self.awaits_response:
+            self.transport.abort()
+
+    def _set_timer(self, seconds: float, action: Callable[[], None]) -> None:
+        self._timer = self._port.loop.call_later(seconds, action)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        exchange, self._exchange, self._is_finished = self._exchange, None, True
+        if exchange is not None:
+            exchange.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._parser.close()
+
+    @property
+    def awaits_response(self) -> bool:
+        return self._exchange is not None and self._exchange.response is None
+
+    def close_if_idle(self) -> None:
+        if self._exchange is None and not self._parser.is_in_request:
+            self.transport.close()

@@ -1,0 +1,69 @@
+"""The proxy's own errors. Their types and statuses are from RFC 9209, section 2.3."""
+
+import errno
+import socket
+import ssl
+from typing import Final
+
+from waypost._balance import Outcome
+from waypost._protocol.destinations import Destination
+from waypost._protocol.host_port import join_host_port
+
+_TYPES: Final[dict[str, tuple[int, Outcome]]] = {
+    "http_request_error": (400, "client_error"),
+    "http_request_denied": (403, "client_error"),
+    "connection_limit_reached": (503, "client_error"),
+    "destination_unavailable": (503, "failed_before_sending"),
+    "dns_error": (502, "failed_before_sending"),
+    "destination_ip_unroutable": (502, "failed_before_sending"),
+    "connection_refused": (502, "failed_before_sending"),
+    "connection_timeout": (504, "failed_before_sending"),
+    "tls_certificate_error": (502, "failed_before_sending"),
+    "tls_protocol_error": (502, "failed_before_sending"),
+    "connection_terminated": (502, "failed_after_sending"),
+    "http_protocol_error": (502, "failed_after_sending"),
+    "http_response_timeout": (504, "failed_after_sending"),
+}
+"""The HTTP status of each type, and the outcome of an attempt that ends with it."""
+
+
+class ProxyError(Exception):
+    """The reason why a caller gets no response from an instance."""
+
+    def __init__(self, kind: str, message: str) -> None:
+        super().__init__(message)
+        self.kind = kind
+        self.status = _TYPES[kind][0]
+        self.outcome: Outcome = _TYPES[kind][1]
+
+    @property
+    def text(self) -> str:
+        """The message, and the notes that the call has added."""
+        return " ".join((str(self), *getattr(self, "__notes__", ())))
+
+
+def bad_request(message: str) -> ProxyError:
+    return ProxyError("http_request_error", message)
+
+
+def connect_error(error: OSError, to: Destination) -> ProxyError:
+    """Describe a connection to an instance that could not be opened."""
+    why = error.strerror or str(error) or "the connection was closed"
+    fix = "Check that the instance runs, and that this machine can reach its address."
+    if isinstance(error, ssl.SSLCertVerificationError):
+        kind, why = "tls_certificate_error", error.verify_message.rstrip(".")
+        fix = (
+            f"The instance needs a certificate for {to.name}. Pass its CA with --upstream-ca, or "
+            "set server_name for the service if the certificate has another name."
+        )
+    elif isinstance(error, ConnectionRefusedError):
+        kind, why = "connection_refused", "connection refused"
+    elif to.uses_tls and isinstance(error, ssl.SSLError | ConnectionError):
+        kind, fix = "tls_protocol_error", "Check that the instance serves TLS on this port."
+    elif isinstance(error, TimeoutError):
+        kind, why = "connection_timeout", "timed out"
+    elif error.errno in (errno.EMFILE, errno.ENFILE):
+        kind, fix = "connection_limit_reached", "Raise the proxy's limit with 'ulimit -n'."
+    else:
+        kind = "dns_error" if isinstance(error, socket.gaierror) else "destination_ip_unroutable"
+    return ProxyError(kind, f"Cannot connect to {join_host_port(to.host, to.port)} ({why}). {fix}")

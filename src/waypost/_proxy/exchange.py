@@ -1,0 +1,167 @@
+"""One request and its response, on their way between a caller and an instance.
+
+An instance may respond before it has read the request. The upload then continues, so an exchange
+lasts until both messages have ended.
+"""
+
+import asyncio
+from time import monotonic
+
+from waypost._calls.open_body import OpenBody
+from waypost._calls.reuse import is_event_stream
+from waypost._client.lanes import mark_of
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.statuses import RESET, TIMEOUT
+from waypost._protocol.traffic import PATIENCE_S
+from waypost._proxy.connection import BUFFER_BYTES, Connection
+from waypost._proxy.errors import ProxyError
+from waypost._proxy.hosts import Hosts, through_proxy
+from waypost._proxy.http_call import HttpCall
+from waypost._proxy.instance import InstanceConnection
+from waypost._proxy.messages import CHUNKED, Request, Response, replaced, response_of
+from waypost._proxy.port import LocalPort
+
+
+class Exchange:
+    """Runs the call for a request, and writes the response to the caller."""
+
+    def __init__(self, port: LocalPort, caller: Connection, hosts: Hosts, request: Request) -> None:
+        self._port, self.caller, self.request = port, caller, request
+        self.instance: InstanceConnection | None = None
+        self.response: Response | None = None
+        """The response that the caller gets."""
+        self.open_body: OpenBody | None = None
+        self.has_responded = False
+        """Whether all of the response has been written."""
+        self.keeps_alive = self._is_chunked = self._has_slow_caller = False
+        self._task: asyncio.Task[None] | None = port.loop.create_task(self._run(hosts))
+
+    async def _run(self, hosts: Hosts) -> None:
+        try:
+            response = await self._call(hosts)
+        except ProxyError as error:
+            if self._task is None:  # The exchange was canceled.
+                return
+            response = self._response_of(error)
+        except BaseException:
+            if self._task is not None:
+                self.caller.transport.abort()
+            raise
+        self._task = None
+        self._respond(response)
+        self.caller.advance()
+
+    async def _call(self, hosts: Hosts) -> Response:
+        port, request = self._port, self.request
+        if request.error is not None:
+            raise request.error
+        host = hosts.admit(request)
+        baggage = request.fields.get(b"baggage", b"").decode("latin-1")
+        if (mark := mark_of(baggage, port.router.own_lane)) is not None:
+            request.lines = replaced(request.lines, b"baggage", mark.baggage.encode("latin-1"))
+        call = HttpCall(port, await port.route(mark), self, host)
+        response = await call.run()
+        self.open_body = call.open_body
+        if location := response.fields.get(b"location"):
+            address = join_host_port(*self.caller.transport.get_extra_info("sockname")[:2])
+            proxy = (b"" if host else request.fields.get(b"host")) or address.encode()
+            if (new := through_proxy(location, port.upstream.host, call.to, proxy)) != location:
+                response.lines = replaced(response.lines, b"Location", new)
+        return response
+
+    def _response_of(self, error: ProxyError) -> Response:
+        self._port.warn(error)
+        return response_of(error, self.request)
+
+    def forward_interim(self, response: Response) -> None:
+        request, is_continue = self.request, response.status == 100
+        if not (request.is_http_10 or (is_continue and request.has_continued)):
+            request.has_continued |= is_continue
+            self.caller.write(response.head())
+
+    def _respond(self, response: Response) -> None:
+        self.response, request = response, self.request
+        keeps_alive = request.keeps_alive and not self._port.is_stopping
+        if not request.is_complete:
+            keeps_alive &= response.keeps_alive and not request.awaits_continue
+        own: list[bytes] = []
+        if not response.has_known_end:
+            self._is_chunked = not request.is_http_10
+            keeps_alive &= self._is_chunked
+            own += [CHUNKED] if self._is_chunked else []
+        if response.status == 101:
+            own += b"Connection: Upgrade", b"Upgrade: " + response.fields[b"upgrade"]
+            self.caller.write(response.head(*own))
+            self.has_responded = True
+            return
+        if not keeps_alive:
+            own.append(b"Connection: close")
+        elif request.is_http_10:
+            own.append(b"Connection: keep-alive")
+        self.keeps_alive = keeps_alive
+        self._download(response, response.head(*own))
+
+    def _download(self, response: Response, head: bytes = b"") -> None:
+        data = b"".join(response.body)
+        response.body.clear()
+        self.caller.write(head + (response.in_chunks(data) if self._is_chunked else data))
+        self.has_responded = response.is_complete
+        if (body := self.open_body) is not None:
+            if response.error is not None and not self.request.is_last:
+                body.end_with(RESET)
+            elif response.is_complete:  # The instance is not slow because its caller is.
+                (body.close if self._has_slow_caller else body.arrive)()
+            self._has_slow_caller |= self.caller.is_full
+        if response.error is not None:
+            self.break_off()
+
+    def advance(self) -> None:
+        """Forward the new parts of both messages."""
+        if (error := self.request.error) is not None:
+            self.cancel()
+            if self.response is None:
+                self._respond(self._response_of(error))
+            elif not self.has_responded:
+                self.break_off()
+            return
+        if self.instance is not None:
+            self.instance.upload()
+        if self.response is not None and not self.has_responded:
+            self._download(self.response)
+        if self.instance is not None:
+            self.instance.regulate(not self.caller.is_full)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether more of the request's body may be read."""
+        if self.instance is None:
+            return self.request.size <= BUFFER_BYTES
+        return not self.instance.is_full
+
+    def break_off(self) -> None:
+        """Close the caller's connection, so that an incomplete response cannot look complete."""
+        self.cancel()
+        if self.response is None or self.response.has_known_end or self._is_chunked:
+            self.caller.transport.close()
+        else:
+            self.caller.reset()
+
+    def cancel(self) -> None:
+        """Stop the call, and close its connection to the instance."""
+        if (task := self._task) is not None:
+            self._task = None
+            task.cancel()
+        if self.open_body is not None:
+            self.open_body.end_with(TIMEOUT if self._is_stalled() else "")
+        if self.instance is not None:
+            self.instance.abort()
+
+    def _is_stalled(self) -> bool:
+        """Return True if the instance has stopped sending a body that is not a stream."""
+        instance, response = self.instance, self.response
+        if instance is None or response is None or self._has_slow_caller:
+            return False
+        content_type = response.headers.get("content-type", "")
+        is_due = response.has_known_end or not (response.size or is_event_stream(content_type))
+        is_silent = monotonic() - instance.received_s >= PATIENCE_S
+        return is_due and is_silent and self.request.is_complete

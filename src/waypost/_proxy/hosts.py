@@ -1,0 +1,101 @@
+"""Decides which ``Host`` and ``Origin`` a request may have, and points redirects to the proxy.
+
+Any web page can make a browser send requests to a local port, also under the page's own domain
+(DNS rebinding). The browser names the page in ``Host`` or ``Origin``. For an image or a link, it
+only sends ``Sec-Fetch-Site: cross-site``.
+"""
+
+import re
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from typing import Final
+
+from waypost._protocol.destinations import Destination
+from waypost._protocol.host_port import parse_host_port
+from waypost._protocol.ip import is_loopback
+from waypost._proxy.errors import ProxyError, bad_request
+from waypost._proxy.messages import Request
+
+_URL: Final = re.compile(rb"(?i)(?:(?P<scheme>https?|wss?):)?//(?P<host>[^/?#]*)(?P<rest>.*)")
+
+
+class Hosts:
+    """The names that the requests on one connection may use."""
+
+    def __init__(self, service: str, local: tuple[str, int], allowed: Iterable[str]) -> None:
+        """Allow the host ``service``, the connection's ``local`` address and some glob patterns."""
+        self._service_names = service, service.removesuffix(".waypost")
+        self._local, self._allowed = local, allowed
+        self._own_host: bytes | None = None
+        """The latest ``Host`` that has named the proxy. Most callers never send another."""
+
+    def admit(self, request: Request) -> bytes:
+        """Return the ``Host`` to forward, or b"" to send the service's name instead.
+
+        Raises:
+            ProxyError: The request is not allowed, or has no valid host.
+        """
+        fields = request.fields
+        if request.target[:1] != b"/" and request.target != b"*":
+            _to_origin_form(request)
+        if (origin := fields.get(b"origin")) is not None:
+            name, _ = _split(origin.rpartition(b"://")[2])
+            if not (self._is_local(name) or name in self._service_names):
+                self._require_allowed("Origin", name)
+        elif fields.get(b"sec-fetch-site") == b"cross-site" and not self._allowed:
+            raise _denial("a request that another web site has caused", "NAME")
+        host = fields.get(b"host", b"")
+        if host == self._own_host or (request.is_http_10 and not host):
+            return b""
+        name, port = _split(host)
+        if not name:
+            raise bad_request("The request has no valid Host. Send exactly one Host header.")
+        if name in self._service_names or (self._is_local(name) and port in (0, self._local[1])):
+            self._own_host = host
+            return b""
+        if not self._is_local(name):
+            self._require_allowed("Host", name)
+        return host
+
+    def _is_local(self, name: str) -> bool:
+        return name == self._local[0] or is_loopback(name)
+
+    def _require_allowed(self, header: str, name: str) -> None:
+        if not any(fnmatchcase(name, each) for each in self._allowed):
+            raise _denial(f"the {header} {name!r}", name or "'*'")
+
+
+def through_proxy(location: bytes, service: str, to: Destination, proxy: bytes) -> bytes:
+    """Replace the host of a redirect with ``proxy``, if the redirect leads to the service."""
+    if (url := _URL.fullmatch(location)) is None:
+        return location
+    (name, port), scheme = _split(url["host"]), (url["scheme"] or b"http").lower()
+    is_to_service = name == service or (name == to.name and port in (0, 80, 443, to.port))
+    # An instance that requires TLS would repeat its redirect forever.
+    if not is_to_service or (scheme in (b"https", b"wss") and not to.uses_tls):
+        return location
+    return b"%s://%s%s" % (b"ws" if scheme.startswith(b"ws") else b"http", proxy, url["rest"])
+
+
+def _to_origin_form(request: Request) -> None:
+    """Move the host of an absolute target into ``Host`` (RFC 9112, section 3.2.2)."""
+    if (url := _URL.fullmatch(request.target)) is None:
+        raise bad_request("The request's target is not valid. Send a path, such as /orders.")
+    request.fields[b"host"], request.target = url["host"], b"/" + url["rest"].removeprefix(b"/")
+
+
+def _split(host: bytes) -> tuple[str, int]:
+    """Return the name, or "" if the host is malformed, and the port, or 0 if there is none."""
+    try:
+        name, port = parse_host_port(host.decode().lower(), 0)
+    except ValueError:
+        return "", 0
+    return name.removesuffix("."), port
+
+
+def _denial(subject: str, name: str) -> ProxyError:
+    return ProxyError(
+        "http_request_denied",
+        f"The proxy refuses {subject}, so that web pages cannot use it. If you forward the "
+        f"requests of your own site, start Waypost with --allow-host {name}.",
+    )

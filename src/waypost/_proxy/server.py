@@ -1,0 +1,116 @@
+"""Serves the local ports, and lets their calls end when the proxy stops."""
+
+import asyncio
+import ssl
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+from functools import cache, partial
+from time import monotonic
+from typing import Self
+
+from waypost._calls.balancer import Balancer, router_of
+from waypost._calls.instance_pools import SWEEP_S
+from waypost._net.event_loop import new_event_loop
+from waypost._net.open_files import raise_files_max
+from waypost._proxy.caller import CallerConnection
+from waypost._proxy.port import LocalPort
+from waypost._proxy.tunnel import TcpCaller
+from waypost._proxy.upstreams import BACKLOG, Upstream
+from waypost._serving.settings import DRAIN_S, LOOK_S, STREAM_S
+
+
+class Proxy:
+    """A context manager that serves upstreams on a thread of its own.
+
+    Heavy traffic therefore cannot delay the heartbeats or the signals of ``waypost run``. That
+    command also handles SIGCHLD, which uvloop does not allow on its loop.
+    """
+
+    def __init__(
+        self,
+        upstreams: Sequence[Upstream],
+        balancer: Balancer,
+        allowed_hosts: Sequence[str] = (),
+        tls_context: ssl.SSLContext | None = None,
+    ) -> None:
+        """Store the settings. By default, instances are verified with the system's CAs."""
+        self._upstreams, self._router = upstreams, router_of(balancer)
+        self._allowed_hosts = allowed_hosts
+        self._tls_context = cache(lambda: tls_context or _system_context())
+        self._ports: list[LocalPort] = []
+        self._stopping = Future[None]()
+        self._thread = threading.Thread(target=self._run, name="waypost proxy", daemon=True)
+        self.ended = Future[None]()
+        self._is_urgent = False
+
+    def __enter__(self) -> Self:
+        raise_files_max()
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if not self._stopping.done():
+            self.stop()
+        self.ended.result()
+
+    def stop(self) -> None:
+        """Stop after the calls in flight, or at once if this is the second request to stop."""
+        if self._stopping.done():
+            self._is_urgent = True
+        else:
+            self._stopping.set_result(None)
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            # Closing the loop can wait for a lookup, which ends only when its client closes.
+            try:
+                self.ended.set_result(runner.run(self._serve()))
+            except Exception as error:  # noqa: BLE001
+                self.ended.set_exception(error)
+
+    async def _serve(self) -> None:
+        servers: list[asyncio.Server] = []
+        for upstream in self._upstreams:
+            port = LocalPort(upstream, self._router, self._allowed_hosts, self._tls_context)
+            self._ports.append(port)
+            accept = partial(CallerConnection if upstream.is_http else TcpCaller, port)
+            servers += [
+                await port.loop.create_server(accept, sock=each, backlog=BACKLOG)
+                for each in upstream.sockets
+            ]
+        tasks = [asyncio.create_task(self._maintain(port)) for port in self._ports]
+        await asyncio.wrap_future(self._stopping)
+        await asyncio.sleep(LOOK_S)  # A program may have connected just before it exited.
+        for server in servers:
+            server.close()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*map(self._drain, self._ports))
+
+    async def _maintain(self, port: LocalPort) -> None:
+        await port.watch()
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            port.close_unused()
+
+    async def _drain(self, port: LocalPort) -> None:
+        """Give requests and streams as much time as ``waypost run`` gives those of a server."""
+        port.is_stopping, began_s = True, monotonic()
+        while port.connections and not self._is_urgent:
+            has_requests = any(each.awaits_response for each in port.connections)
+            if monotonic() - began_s > (DRAIN_S if has_requests else STREAM_S):
+                break
+            for each in list(port.connections):
+                each.close_if_idle()
+            await asyncio.sleep(LOOK_S)
+        for each in list(port.connections):
+            each.reset()
+            each.transport.abort()
+        await asyncio.sleep(0)
+
+
+def _system_context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_default_certs()
+    return context

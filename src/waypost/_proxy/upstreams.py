@@ -1,0 +1,133 @@
+"""Parses the upstreams that a user names, and opens their local ports.
+
+``waypost run`` uses this module before it starts the program, so it must not import the client.
+"""
+
+import os
+import re
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from waypost._protocol.destinations import full_host_of
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.service_hosts import parse_service_host
+from waypost.errors import Invalid
+from waypost.model import validate_service
+
+LOOPBACK: Final = "127.0.0.1"
+BACKLOG: Final = 4_096
+"""The default maximum of Linux. A program may open many connections before the proxy runs."""
+_LOCAL_SCHEMES: Final = {"http": "http", "https": "http", "ws": "ws", "wss": "ws"}
+"""The schemes that are balanced per request, and the scheme with which a program calls the port."""
+_SCHEME: Final = r"(?P<scheme>[a-z][a-z0-9+.-]*)://"
+_FIXED: Final = re.compile(rf"(?:{_SCHEME})?(?P<name>[a-z0-9_./-]+):(?P<port>[0-9]{{1,5}})/?")
+_IN_VARIABLE: Final = re.compile(
+    rf"(?:{_SCHEME}(?P<user>[^/?#\s]*@)?|(?<![\w./-]))"
+    r"(?P<host>[\w.-]+\.waypost)\.?(?::(?P<port>[0-9]{1,5}))?(?![\w.:@-])",
+    re.IGNORECASE | re.ASCII,
+)
+"""Matches a service's host in a URL, or in addresses such as ``a.waypost:9092,b:9092``."""
+
+
+class Upstream(NamedTuple):
+    """A service and the local port that leads to it."""
+
+    scheme: str
+    host: str
+    """The service's host under ".waypost"."""
+    port: int | None
+    """The port in the user's URL, which selects one of an instance's ports."""
+    sockets: list[socket.socket]
+
+    @property
+    def is_http(self) -> bool:
+        return self.scheme in _LOCAL_SCHEMES
+
+    @property
+    def address(self) -> str:
+        return join_host_port(*self.sockets[0].getsockname()[:2])
+
+
+def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
+    """Listen for an upstream of the form ``[SCHEME://]SERVICE:PORT``, or raise ``Invalid``."""
+    match = _FIXED.fullmatch(text.lower())
+    if match is None or int(match["port"]) > 65_535:
+        raise Invalid(
+            "An upstream must be a service and a local port, without a path or a password. Write "
+            "orders:9000 for HTTP, or tcp://redis:6379 for another protocol.",
+            field="upstream",
+        )
+    if not (host := match["name"]).endswith(".waypost"):
+        validate_service(host)
+        host = full_host_of(host)
+    _validate_host(host)
+    sockets = [_listen(address, port := int(match["port"]))]
+    if address == LOOPBACK and port:  # Some clients try only the first address of "localhost".
+        with suppress(Invalid):
+            sockets.append(_listen("::1", port))
+    return Upstream(match["scheme"] or "http", host, None, sockets)
+
+
+def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstream]]:
+    """Listen for each service in a variable, and return the new value with the upstreams.
+
+    Raises:
+        Invalid: The variable names no service. The message omits the value, which may be a secret.
+    """
+    upstreams: list[Upstream] = []
+
+    def replace(match: re.Match[str]) -> str:
+        if not (match["scheme"] or match["port"]):  # The program gets the port from elsewhere.
+            return match[0]
+        scheme, port = (match["scheme"] or "tcp").lower(), int(match["port"] or 0) or None
+        _validate_host(host := match["host"].lower())
+        upstreams.append(upstream := Upstream(scheme, host, port, [_listen(LOOPBACK, 0)]))
+        prefix = match["scheme"] and f"{_LOCAL_SCHEMES.get(scheme, match['scheme'])}://"
+        return f"{prefix or ''}{match['user'] or ''}{upstream.address}"
+
+    value = _IN_VARIABLE.sub(replace, env.get(name, ""))
+    if not upstreams:
+        problem = "has no URL or HOST:PORT under .waypost" if value else "is not set"
+        raise Invalid(
+            f"The variable ${name} {problem}. Set it to a URL such as http://orders.waypost, or "
+            f"point the program to {LOOPBACK} and a fixed port, as in --upstream tcp://redis:6379.",
+            field="upstream",
+        )
+    return value, upstreams
+
+
+def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that keep calls to the local ports away from a company's proxy."""
+    if not any(env.get(each) or env.get(each.upper()) for each in ("http_proxy", "all_proxy")):
+        return {}
+    lower, upper = env.get("no_proxy", ""), env.get("NO_PROXY", "")
+    return {
+        name: f"{hosts},{LOOPBACK},localhost".lstrip(",")
+        for name, hosts in {"no_proxy": lower or upper, "NO_PROXY": upper or lower}.items()
+        if hosts != "*"
+    }
+
+
+def _validate_host(host: str) -> None:
+    candidates, _ = parse_service_host(host.removesuffix(".waypost"))
+    if not candidates:
+        raise Invalid(
+            f"{host} names a machine. Name a service, as in orders.waypost.", field="upstream"
+        )
+    validate_service(candidates[0].service)
+
+
+def _listen(address: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        return socket.create_server((address, port), family=family, backlog=BACKLOG)
+    except OSError as error:
+        number = error.errno or 0
+        why = os.strerror(number).lower() if number > 0 else "unknown address"
+        raise Invalid(
+            f"Cannot listen on {join_host_port(address, port)} ({why}). Choose a free port on an "
+            "address of this machine.",
+            field="upstream",
+        ) from None
