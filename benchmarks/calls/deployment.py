@@ -91,8 +91,8 @@ class Deployment:
         self._registry = processes.enter_context(waypost.connect(address, cache_dir=None))
         self._services: dict[str, Service] = {}
         # requests scans the environment in each call, so more variables would lower its ratios.
-        self._environment = {"WAYPOST": address, "HOME": str(processes.directory)}
-        self._environment["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")
+        self.environment = {"WAYPOST": address, "HOME": str(processes.directory)}
+        self.environment["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")
 
     def service(self, listener: Listener, size: int) -> Service:
         """Return a service, and register its instances if they don't exist yet."""
@@ -116,7 +116,7 @@ class Deployment:
         script, pipe = Path(__file__).with_name("consumer.py"), subprocess.PIPE
         command = [sys.executable, "-P", script, library, mode, url, self.certificate]
         with subprocess.Popen(
-            command, env=self._environment, stdin=pipe, stdout=pipe, text=True
+            command, env=self.environment, stdin=pipe, stdout=pipe, text=True
         ) as process:
             try:
                 yield Consumer([process])

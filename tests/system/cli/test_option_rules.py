@@ -28,6 +28,8 @@ register: --port --host --id --weight --tag --meta --version --ttl
     --check --check-interval --lane --ready-port
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
     --stop-signal --check --check-interval --mcp --a2a --load-from --lane --ready-port --no-patch
+    --upstream --allow-host --upstream-ca
+proxy: --host --name --allow-host --upstream-ca
 resolve: --one --health --lane
     --version
 list services: --site

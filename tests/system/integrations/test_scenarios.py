@@ -24,6 +24,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 
 import waypost
 from tests.support.callers import CALLERS, Response, caller
+from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import CLOSE_DELAY_S
 from tests.support.waiting import wait_until
@@ -34,7 +35,7 @@ from waypost._protocol.configuration import ConfigurationRequest
 from waypost._protocol.declarations import DeclaredService
 from waypost.integrations._urllib.client_patch import install
 
-ADAPTERS = (*CALLERS, "urllib", "simple", "grpc", "grpc.aio")
+ADAPTERS = (*CALLERS, "urllib", "simple", "proxy", "grpc", "grpc.aio")
 LIMIT_MS = 2_000
 """A time limit within which an instance responds, even on a busy machine."""
 SLOW_S = 1.25 * LIMIT_MS / 1000
@@ -53,6 +54,8 @@ CODES = {
     "breaks": grpc.StatusCode.UNAVAILABLE,
 }
 SUCCESS = "done"
+PROXY_ERRORS = {502: "ConnectError", 504: "timeout"}
+"""The statuses with which the proxy reports the errors of a call by address."""
 
 
 class Scenario(NamedTuple):
@@ -286,7 +289,12 @@ async def _http_call(
     stack: AsyncExitStack, adapter: str, registry: str, target: str, scenario: Scenario
 ) -> Call:
     url = f"http://{target}.waypost/" if registry else f"http://{target}/"
-    if adapter in CALLERS:
+    if adapter == "proxy":
+        if registry:
+            url = await stack.enter_async_context(proxy_url(waypost.Balancer(registry), target))
+        options = {"timeout": scenario.timeout_s, "is_plain": True, "trust_env": False}
+        send = await stack.enter_async_context(caller("httpx", waypost.Balancer(), **options))
+    elif adapter in CALLERS:
         balancer = waypost.Balancer(registry)
         options = {"timeout": scenario.timeout_s, "is_plain": not registry, "trust_env": False}
         send = await stack.enter_async_context(caller(adapter, balancer, **options))
@@ -300,6 +308,8 @@ async def _http_call(
             response = await send(METHODS[scenario.kind], url, body, headers)
         except Exception as error:
             return "timeout" if "Timeout" in repr(error) else type(error).__name__
+        if adapter == "proxy" and response.status in PROXY_ERRORS:
+            return PROXY_ERRORS[response.status]
         return response.text if response.status == 200 else str(response.status)
 
     return call

@@ -190,6 +190,11 @@ def test_server_commands_print_the_install_command(unix: BaseInstall, arguments:
     assert result.code == exits.REFUSED
 
 
+@pytest.mark.parametrize("command", ["proxy a:0", "run --upstream a:0 -- true"])
+def test_proxy_prints_its_install_command(unix: BaseInstall, command: str) -> None:
+    assert "pip install './waypost[proxy]'" in unix.run(*command.split()).err
+
+
 @pytest.mark.parametrize("call", ["ServiceRegistry(embedded=True)", "testing.registry()"])
 def test_in_process_registries_raise_the_install_command(unix: BaseInstall, call: str) -> None:
     result = unix.run(code=f"import waypost.testing; waypost.{call}")

@@ -1,4 +1,4 @@
-"""The event loop, and the scheduling of work on it.
+"""The scheduling of work on the event loop.
 
 ``scheduler`` shares each iteration of the loop between clients, and ``chunking`` splits long loops
 into slices. ``ticker`` runs periodic work, ``garbage`` schedules the garbage collector, and

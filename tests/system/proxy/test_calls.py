@@ -1,0 +1,209 @@
+"""The proxy's names, TLS and errors, and what it reports to the balancer."""
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import httpx2
+import pytest
+
+import waypost
+from tests.support.local_proxy import proxy_url
+from tests.support.nodes import LocalServer
+from tests.support.replicas import certified, replicas
+from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._protocol.commands import Apply
+from waypost._protocol.configuration import ConfigurationRequest
+from waypost._protocol.declarations import DeclaredService
+
+
+@pytest.fixture
+async def client() -> AsyncIterator[httpx2.AsyncClient]:
+    async with httpx2.AsyncClient(verify=False, trust_env=False, timeout=TIMEOUT_S) as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Host": "example.com"},
+        {"Host": "billing.waypost"},
+        {"Host": "localhost.example.com"},
+        {"Origin": "https://example.com"},
+        {"Origin": "null"},
+        {"Sec-Fetch-Site": "cross-site"},
+    ],
+    ids=str,
+)
+async def test_web_page_cannot_use_the_proxy(client: httpx2.AsyncClient, headers: dict) -> None:
+    async with replicas() as group, proxy_url(group.balancer()) as url:
+        assert (await client.get(url)).is_success  # The connection remembers no permission.
+        response = await client.get(url, headers=headers)
+
+    assert (response.status_code, len(group.requests)) == (403, 1)
+    assert "--allow-host" in response.text
+
+
+@pytest.mark.parametrize(
+    ("header", "sent", "received"),
+    [
+        ("host", "localhost:{port}", "orders.waypost"),
+        ("host", "[::1]:{port}", "orders.waypost"),
+        ("host", "orders", "orders.waypost"),
+        ("host", "localhost:1", "localhost:1"),
+        ("host", "shop.example.com", "shop.example.com"),
+        ("origin", "https://shop.example.com", "https://shop.example.com"),
+        ("origin", "http://localhost:1", "http://localhost:1"),
+        # websocket-client 1.9 sends this origin, and python-socketio 5.20 compares it with Host.
+        ("origin", "http://127.0.0.1:{port}", "http://orders.waypost"),
+    ],
+)
+async def test_only_names_of_the_proxy_are_replaced(
+    client: httpx2.AsyncClient, header: str, sent: str, received: str
+) -> None:
+    async with (
+        replicas() as group,
+        proxy_url(group.balancer(), allowed_hosts=["*.example.com"]) as url,
+    ):
+        response = await client.get(url, headers={header: sent.format(port=httpx2.URL(url).port)})
+
+    assert f"\r\n{header}: {received}\r\n" in response.text
+
+
+async def test_request_cannot_choose_its_destination() -> None:
+    async with (
+        replicas() as group,
+        replicas(count=1) as other,
+        proxy_url(group.balancer(), allowed_hosts=["*"]) as url,
+        httpx2.AsyncClient(proxy=url, verify=False) as client,
+    ):
+        address = f"127.0.0.1:{other.ports[0]}"
+        response = await client.get(f"http://{address}/a", headers={"waypost-service": "billing"})
+        with pytest.raises(httpx2.ProxyError, match="400"):
+            await client.get(f"https://{address}/")
+
+    assert response.text.startswith("get /a http/1.1")
+    assert "billing" not in response.text
+    assert (len(group.requests), other.accepted) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("location", "expected"),
+    [
+        ("http://orders.waypost/a%2Fb?c#d", "{url}/a%2Fb?c#d"),
+        ("http://orders.waypost:8080/a/", "{url}/a/"),
+        ("//ORDERS.waypost/a", "{url}/a"),
+        ("https://orders.waypost/a", ""),
+        ("http://orders.waypost.example.com/", ""),
+        ("/a", ""),
+    ],
+)
+async def test_redirect_to_the_service_leads_to_the_proxy(
+    client: httpx2.AsyncClient, location: str, expected: str
+) -> None:
+    async with replicas(location) as group, proxy_url(group.balancer()) as url:
+        response = await client.get(url)
+
+    assert response.headers["location"] == (expected.format(url=url) or location)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_trusted", "status"),
+    [("orders.waypost", True, 200), ("orders.waypost", False, 502), ("shop.test", True, 502)],
+)
+async def test_proxy_verifies_the_service_name_whatever_the_host(
+    client: httpx2.AsyncClient, tmp_path: Path, name: str, is_trusted: bool, status: int
+) -> None:
+    ca, certificate = certified(name, tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificate)
+    trust = ssl.create_default_context(cafile=ca) if is_trusted else None
+
+    async with (
+        replicas(tls=tls) as group,
+        proxy_url(
+            group.balancer(), "https://orders", allowed_hosts=["*"], tls_context=trust
+        ) as url,
+    ):
+        response = await client.get(url, headers={"Host": "shop.test"})
+
+    assert (response.status_code, len(group.requests)) == (status, int(status == 200))
+    assert status == 200 or "--upstream-ca" in response.text
+
+
+@pytest.mark.parametrize(
+    ("service", "fault", "status", "kind", "fix"),
+    [
+        ("unknown", "", 503, "destination_unavailable", "Add NAME=HOST:PORT"),
+        ("orders", "dead", 502, "connection_refused", "Check that the instance runs"),
+        ("orders", "closes", 502, "connection_terminated", "Check the instance's log"),
+        ("orders", "2000", 502, "http_protocol_error", "tcp://"),
+        ("orders", "hangs", 504, "http_response_timeout", "attempt_timeout"),
+    ],
+)
+async def test_own_error_gives_its_cause_and_fix(
+    client: httpx2.AsyncClient, service: str, fault: str, status: int, kind: str, fix: str
+) -> None:
+    limit_s = 1 if fault == "hangs" else None
+    async with (
+        replicas(fault, count=fault != "dead", dead=fault == "dead") as group,
+        proxy_url(group.balancer(wait=0, attempt_timeout=limit_s), service) as url,
+    ):
+        response = await client.post(url)
+
+    assert response.status_code == status
+    assert response.headers["proxy-status"] == f"waypost; error={kind}"
+    assert fix in response.text
+
+
+async def test_caller_that_gives_up_counts_as_a_timeout(
+    client: httpx2.AsyncClient, server: LocalServer
+) -> None:
+    address = str(server.native_address)
+    async with replicas("hangs", count=2) as group, waypost.connect(address) as registry:
+        for port in group.ports:
+            await registry.register("orders", port=port)
+        async with proxy_url(waypost.Balancer(address)) as url:
+            with pytest.raises(httpx2.ReadTimeout):
+                await client.get(url, timeout=2.5)
+
+            async def is_reported() -> bool:
+                text = (await server.client.get("/api/v1/traffic/orders")).text
+                return '"timeout"' in text and '"proxy"' in text
+
+            await wait_until(is_reported, "the registry has the timeout")
+
+    assert len(group.requests) == 1
+
+
+async def test_lane_and_tag_select_instances(
+    client: httpx2.AsyncClient, server: LocalServer
+) -> None:
+    address = str(server.native_address)
+    async with replicas() as group, waypost.connect(address) as registry:
+        files = Apply("test", {"orders": DeclaredService(lanes=True)})
+        await server.features.configuration.handle(ConfigurationRequest("apply", files))
+        ordinary, primary, in_lane = group.ports
+        await registry.register("orders", port=ordinary)
+        await registry.register("orders", port=primary, tags=["primary"])
+        await registry.register("orders", port=in_lane, lane="fix")
+        balancer = waypost.Balancer(address)
+        async with (
+            proxy_url(balancer) as url,
+            proxy_url(balancer, "tcp://primary.orders.service.waypost") as tagged,
+        ):
+            for _ in range(10):
+                await client.get(url, headers={"baggage": "waypost-lane=fix"})
+                await client.get(tagged, headers={"Connection": "close"})
+
+    assert group.requests == [in_lane, primary] * 10
+
+
+async def test_stop_lets_a_response_finish(client: httpx2.AsyncClient) -> None:
+    async with replicas("streams") as group:
+        async with proxy_url(group.balancer()) as url:
+            response = await client.send(client.build_request("GET", url), stream=True)
+            asyncio.get_running_loop().call_later(0.3, group.resume.set)
+
+        assert await response.aread() == b"ab"

@@ -1,0 +1,70 @@
+"""The forms of an upstream."""
+
+import pytest
+
+from waypost._proxy.upstreams import loopback_exemptions, open_fixed, open_in_variable
+from waypost.errors import Invalid
+
+
+@pytest.mark.parametrize(
+    ("value", "expected", "targets"),
+    [
+        ("http://orders.waypost/v1?a=b", "http://LOCAL/v1?a=b", [("http", "orders", None)]),
+        ("HTTPS://Orders.waypost.:8443", "http://LOCAL", [("https", "orders", 8443)]),
+        ("wss://chat.waypost", "ws://LOCAL", [("wss", "chat", None)]),
+        (
+            "redis://:a.waypost:1@db.waypost/0",
+            "redis://:a.waypost:1@LOCAL/0",
+            [("redis", "db", None)],
+        ),
+        (
+            "jdbc:postgresql://db.waypost:5432/a",
+            "jdbc:postgresql://LOCAL/a",
+            [("postgresql", "db", 5432)],
+        ),
+        ("ann:pw@tcp(db.waypost:3306)/a", "ann:pw@tcp(LOCAL)/a", [("tcp", "db", 3306)]),
+        ("a.waypost:1,b.waypost:2,c:3", "LOCAL,LOCAL,c:3", [("tcp", "a", 1), ("tcp", "b", 2)]),
+    ],
+)
+def test_variable_gets_a_local_port(value: str, expected: str, targets: list) -> None:
+    new, upstreams = open_in_variable("URL", {"URL": value})
+
+    for each in upstreams:
+        new = new.replace(each.address, "LOCAL")
+        each.sockets[0].close()
+    assert new == expected
+    assert [(e.scheme, e.host.removesuffix(".waypost"), e.port) for e in upstreams] == targets
+
+
+@pytest.mark.parametrize(
+    "value", ["", "db.waypost", "host=db.waypost password=secret", "http://a.waypost.example.com"]
+)
+def test_variable_without_an_address_is_refused(value: str) -> None:
+    with pytest.raises(Invalid, match=r"\$URL") as raised:
+        open_in_variable("URL", {"URL": value})
+
+    assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "text", ["orders", "orders:70000", "http://orders:1/a", "a.node.waypost:0"]
+)
+def test_malformed_fixed_form_is_refused(text: str) -> None:
+    with pytest.raises(Invalid):
+        open_fixed(text)
+
+
+def test_proxy_listens_only_on_loopback() -> None:
+    (listener,) = open_fixed("orders:0").sockets
+
+    with listener:
+        assert listener.getsockname()[0] == "127.0.0.1"
+
+
+def test_local_ports_are_exempt_from_a_company_proxy() -> None:
+    env = {"HTTP_PROXY": "http://proxy.invalid", "NO_PROXY": "a"}
+
+    assert loopback_exemptions(env) == dict.fromkeys(
+        ("no_proxy", "NO_PROXY"), "a,127.0.0.1,localhost"
+    )
+    assert loopback_exemptions({}) == loopback_exemptions(env | {"NO_PROXY": "*"}) == {}
