@@ -9,7 +9,8 @@ from time import monotonic
 
 from waypost._calls.open_body import OpenBody
 from waypost._calls.reuse import is_event_stream
-from waypost._client.lanes import mark_of
+from waypost._client.lanes import Mark, mark_of
+from waypost._protocol.destinations import Destination
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.statuses import RESET, TIMEOUT
 from waypost._protocol.traffic import PATIENCE_S
@@ -37,8 +38,17 @@ class Exchange:
         self._task: asyncio.Task[None] | None = port.loop.create_task(self._run(hosts))
 
     async def _run(self, hosts: Hosts) -> None:
+        port, request = self._port, self.request
         try:
-            response = await self._call(hosts)
+            if request.error is not None:
+                raise request.error
+            host = hosts.admit(request)
+            mark = self._mark() if port.lane or b"baggage" in request.fields else None
+            call = HttpCall(port, port.known_route(mark) or await port.route(mark), self, host)
+            response = await call.run()
+            self.open_body = call.open_body
+            if b"location" in response.fields:
+                self._point_to_proxy(response, call.to, is_own_host=not host)
         except ProxyError as error:
             if self._task is None:  # The exchange was canceled.
                 return
@@ -51,23 +61,20 @@ class Exchange:
         self._respond(response)
         self.caller.advance()
 
-    async def _call(self, hosts: Hosts) -> Response:
-        port, request = self._port, self.request
-        if request.error is not None:
-            raise request.error
-        host = hosts.admit(request)
-        baggage = request.fields.get(b"baggage", b"").decode("latin-1")
-        if (mark := mark_of(baggage, port.router.own_lane)) is not None:
+    def _mark(self) -> Mark | None:
+        """Return the request's lane, and make its ``baggage`` header carry that lane."""
+        request = self.request
+        mark = mark_of(request.fields.get(b"baggage", b"").decode("latin-1"), self._port.lane)
+        if mark is not None:
             request.lines = replaced(request.lines, b"baggage", mark.baggage.encode("latin-1"))
-        call = HttpCall(port, await port.route(mark), self, host)
-        response = await call.run()
-        self.open_body = call.open_body
-        if location := response.fields.get(b"location"):
-            address = join_host_port(*self.caller.transport.get_extra_info("sockname")[:2])
-            proxy = (b"" if host else request.fields.get(b"host")) or address.encode()
-            if (new := through_proxy(location, port.upstream.host, call.to, proxy)) != location:
-                response.lines = replaced(response.lines, b"Location", new)
-        return response
+        return mark
+
+    def _point_to_proxy(self, response: Response, to: Destination, *, is_own_host: bool) -> None:
+        address = join_host_port(*self.caller.transport.get_extra_info("sockname")[:2]).encode()
+        proxy = self.request.fields.get(b"host", address) if is_own_host else address
+        old = response.fields[b"location"]
+        if (new := through_proxy(old, self._port.upstream.host, to, proxy)) != old:
+            response.lines = replaced(response.lines, b"Location", new)
 
     def _response_of(self, error: ProxyError) -> Response:
         self._port.warn(error)
@@ -161,7 +168,7 @@ class Exchange:
         instance, response = self.instance, self.response
         if instance is None or response is None or self._has_slow_caller:
             return False
-        content_type = response.headers.get("content-type", "")
-        is_due = response.has_known_end or not (response.size or is_event_stream(content_type))
+        is_stream = response.size or is_event_stream(response.content_type)
+        is_due = response.has_known_end or not is_stream
         is_silent = monotonic() - instance.received_s >= PATIENCE_S
         return is_due and is_silent and self.request.is_complete

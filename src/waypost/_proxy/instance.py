@@ -120,14 +120,18 @@ class InstanceConnection(Connection):
         response = parser.response
         if response is not None and response.status == 101 and not request.upgrade:
             response, fault = None, "it switches protocols without an offer"
-        if response is not None and not self._waiter.done():
+        is_awaited = not self._waiter.done()
+        if response is not None and is_awaited:
             self._waiter.set_result(response)
         if fault or parser.has_excess:
             self._end(_invalid(fault))
             return
         if response is not None:
             self._release_if_done(request, response)
-        borrower.caller.advance()
+        if (
+            self._borrower is not None or not is_awaited
+        ):  # Otherwise, the call has all that it needs.
+            borrower.caller.advance()
 
     def _release_if_done(self, request: Request, response: Response) -> None:
         if not (self._is_sent and response.is_complete) or response.status == 101:
@@ -142,8 +146,7 @@ class InstanceConnection(Connection):
         if may_be_unread or request.is_last or not response.keeps_alive:
             self.transport.close()
             return
-        is_chunked = not response.has_known_end
-        self.chunked_type = response.headers.get("content-type", "") if is_chunked else None
+        self.chunked_type = None if response.has_known_end else response.content_type
         self._pool.idle[self] = None
         if not self.is_reading:
             self.set_reading(True)

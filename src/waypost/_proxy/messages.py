@@ -21,7 +21,7 @@ HEAD_BYTES_MAX: Final = 1 << 20
 CHUNKED: Final = b"Transfer-Encoding: chunked"
 _HOP_BY_HOP: Final = b"connection keep-alive proxy-authorization proxy-connection te upgrade"
 _REPLACED: Final = b"host transfer-encoding " + TARGET_HEADER.encode()
-_READ: Final = b"baggage content-length expect location origin sec-fetch-site"
+_READ: Final = b"baggage content-length content-type expect location origin sec-fetch-site"
 _IS_FORWARDED: Final = {
     name: names is _READ for names in (_HOP_BY_HOP, _REPLACED, _READ) for name in names.split()
 }
@@ -80,6 +80,10 @@ class Response(Message):
     reason: bytes = b""
     has_known_end: bool = True
     """Whether the head tells the caller where the response ends."""
+
+    @property
+    def content_type(self) -> str:
+        return self.fields.get(b"content-type", b"").decode("latin-1")
 
     def head(self, *more: bytes) -> bytes:
         first = b"HTTP/1.1 %d %s" % (self.status, self.reason)

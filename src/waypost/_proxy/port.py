@@ -45,7 +45,7 @@ class LocalPort:
         allowed_hosts: Sequence[str],
         tls_context: Callable[[], ssl.SSLContext],
     ) -> None:
-        self.upstream, self.router = upstream, router
+        self.upstream, self.router, self.lane = upstream, router, router.own_lane
         self.allowed_hosts, self.tls_context = allowed_hosts, tls_context
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
         self.loop = asyncio.get_running_loop()
@@ -53,6 +53,11 @@ class LocalPort:
         self.connections = set[Connection]()
         self.is_stopping = False
         self._log_limit = LogLimit(1, _LOG_EVERY_S)
+
+    def known_route(self, mark: Mark | None) -> Route | None:
+        """Return the result of ``route`` in the usual case, without the cost of coroutines."""
+        route = self.router.routes.get(self.upstream.host)
+        return None if mark or route is None or route.service.must_catch_up() else route
 
     async def route(self, mark: Mark | None) -> Route:
         """Return the route for a call, or raise ``ProxyError``."""
@@ -68,7 +73,7 @@ class LocalPort:
     async def watch(self) -> None:
         """Load the service and keep it loaded, so that a first call needs no registry."""
         with suppress(ProxyError):  # Each call reports the error.
-            for mark in None, mark_of("", self.router.own_lane):
+            for mark in None, mark_of("", self.lane):
                 (route := await self.route(mark)).service.holders.add(self)
                 if route.error is not None:
                     self.warn(ProxyError("destination_unavailable", str(route.error)))

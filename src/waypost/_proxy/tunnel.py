@@ -125,7 +125,7 @@ class TcpCaller(TunnelEnd):
     async def _connect(self) -> None:
         port = self._port
         try:
-            await _TcpCall(port, await port.route(mark_of("", port.router.own_lane)), self).run()
+            await _TcpCall(port, await port.route(mark_of("", port.lane)), self).run()
         except ProxyError as error:
             port.warn(error)
         finally:
