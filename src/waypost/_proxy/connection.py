@@ -1,6 +1,7 @@
 """The flow control that all connections of the proxy share."""
 
 import asyncio
+import errno
 import socket
 import struct
 import sys
@@ -68,6 +69,16 @@ class Connection(asyncio.Protocol, ABC):
             self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         if not self.transport.is_closing():
             self.transport.close()
+
+    def was_reset(self) -> bool:
+        """Return True if the end of the input is a reset. Only the first call can detect that.
+
+        uvloop 0.21 reports a normal end if it finds data and a reset in the same poll.
+        """
+        if sock := self.transport.get_extra_info("socket"):
+            with suppress(OSError):
+                return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)
+        return False
 
     def set_option(self, level: int, option: int, value: int | bytes) -> None:
         if sock := self.transport.get_extra_info("socket"):

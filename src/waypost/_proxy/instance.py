@@ -165,7 +165,7 @@ class InstanceConnection(Connection):
     def eof_received(self) -> None:
         response = self._parser.response
         if response and not (response.has_known_end or b"transfer-encoding" in response.fields):
-            response.is_complete = True
+            response.is_complete = not self.was_reset()
         self._end(_terminated())
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -42,13 +42,17 @@ class TunnelEnd(Connection):
         self.advance()
 
     def eof_received(self) -> bool:
+        if self.was_reset():
+            self.is_broken = True
+            return False
         self.has_eof = True
         self.advance()
         return self.transport.can_write_eof()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self.is_lost, self.is_broken = True, exc is not None and not self.has_eof
+        self.is_lost = True
+        self.is_broken |= exc is not None and not self.has_eof
         self.advance()
         self.tunnel = None
 
