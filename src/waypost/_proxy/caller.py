@@ -87,7 +87,9 @@ class CallerConnection(Connection):
                 parser.parse(unparsed)
         else:
             self._exchange, self._is_finished = None, True
-            if self.has_eof or (request.is_complete and not parser.requests):
+            if self.has_eof or (
+                request.is_complete and not (request.keeps_alive or parser.requests)
+            ):
                 self.transport.close()
             else:
                 self.write_eof()
