@@ -229,6 +229,9 @@ class ResponseParser(_Parser):
     def __init__(self) -> None:
         super().__init__()
         self._parser = httptools.HttpResponseParser(self)
+        # llhttp would accept nothing after an interim response with HTTP/1.0 or Connection: close.
+        # ``has_excess`` detects input after the final response.
+        self._parser.set_dangerous_leniencies(lenient_keep_alive=True)
         self._reason = b""
         self.is_for_head = False
         self.interim: list[Response] = []
