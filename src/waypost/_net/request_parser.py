@@ -54,10 +54,13 @@ class BaseRequestParser(ABC):
         except httptools.HttpParserError as error:
             # The parser doesn't report the position, so only the start of the data can be retried.
             is_at_start = not was_in_request and self._parsed_count == parsed_count
-            is_method = isinstance(error, httptools.HttpParserInvalidMethodError)
+            # The methods of RTSP, such as FLUSH, raise no HttpParserInvalidMethodError.
+            is_method = str(error).startswith("Invalid method for") or isinstance(
+                error, httptools.HttpParserInvalidMethodError
+            )
             if not (is_method and is_at_start and (found := _UNKNOWN_METHOD.match(data))):
                 raise MalformedRequest(f"The request is not valid HTTP/1.1 ({error}).") from None
-            self.unknown_method = found[1]
+            self.unknown_method, self._url = found[1], b""
             self._parser = httptools.HttpRequestParser(self)
             return b"PATCH" + data[found.end(1) :]
         return None
