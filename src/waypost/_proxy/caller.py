@@ -112,6 +112,8 @@ class CallerConnection(Connection):
             body,
             OpenWebSocket(body) if is_websocket else None,
         ).advance()
+        self._parser.close()
+        instance.hand_over()
 
     def eof_received(self) -> bool:
         self.has_eof = True

@@ -50,6 +50,7 @@ class Exchange:
             if b"location" in response.fields:
                 self._point_to_proxy(response, call.to, is_own_host=not host)
         except ProxyError as error:
+            error.__traceback__ = None  # It would form a cycle with the error's request or future.
             if self._task is None:  # The exchange was canceled.
                 return
             response = self._response_of(error)

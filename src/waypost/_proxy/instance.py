@@ -201,6 +201,11 @@ class InstanceConnection(Connection):
         if not self.transport.is_closing():
             self.transport.abort()
 
+    def hand_over(self) -> None:
+        """Break the reference cycles of a connection whose transport now belongs to a tunnel."""
+        self._detach()
+        self._parser.close()
+
     def _detach(self) -> None:
         if self._borrower is not None:
             self._borrower.instance = None

@@ -11,11 +11,13 @@ from typing import Final, TypeVar
 from waypost._balance import Outcome
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import shorter
+from waypost._calls.failover import Step
 from waypost._calls.instance_pools import UNUSED_S, InstancePools
 from waypost._calls.loops import AsyncCall
 from waypost._calls.route import Route
 from waypost._client.application import SafeLogger
 from waypost._client.lanes import Mark, mark_of
+from waypost._client.service import StartedCall
 from waypost._log_limit import LogLimit
 from waypost._protocol.destinations import Destination
 from waypost._protocol.schemes import TLS_SCHEMES
@@ -113,6 +115,11 @@ class ProxyCall(AsyncCall[_R]):
             if hasattr(socket, option):
                 connection.set_option(socket.IPPROTO_TCP, getattr(socket, option), value)
         return connection
+
+    def after_error(self, started: StartedCall, error: BaseException) -> Step:
+        if isinstance(error, ProxyError):  # Its traceback refers to the future that holds it.
+            error.__traceback__ = None
+        return super().after_error(started, error)
 
     def classify(self, error: Exception) -> Outcome:
         return error.outcome if isinstance(error, ProxyError) else "client_error"
