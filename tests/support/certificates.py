@@ -7,7 +7,7 @@ from pathlib import Path
 class Certificates:
     """The files of a CA, and of a server and a client certificate that it has signed."""
 
-    def __init__(self, directory: Path, ip: str = "127.0.0.1") -> None:
+    def __init__(self, directory: Path, ip: str = "127.0.0.1", host: str = "localhost") -> None:
         self.directory = directory
         directory.mkdir()
         self._openssl("req", "-x509", *_NEW_KEY, "ca.key", "-out", "ca.crt", "-subj", "/CN=test ca")
@@ -15,7 +15,7 @@ class Certificates:
             self._openssl(
                 "req", *_NEW_KEY, f"{name}.key", "-out", f"{name}.csr", "-subj", f"/CN={name}"
             )
-            (directory / "names").write_text(f"subjectAltName=IP:{ip},DNS:localhost\n")
+            (directory / "names").write_text(f"subjectAltName=IP:{ip},DNS:{host}\n")
             signed = ("-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial", "-days", "2")
             self._openssl(
                 "x509", "-req", "-in", f"{name}.csr", "-out", f"{name}.crt", *signed,

@@ -1,0 +1,126 @@
+"""The proxy's memory does not depend on the size of a transfer, and it carries many streams."""
+
+import random
+import re
+import ssl
+import sys
+import time
+import zlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.support.certificates import Certificates
+from tests.system.proxy.wire import (
+    CHUNKED,
+    UPGRADE,
+    Peer,
+    chunk,
+    length,
+    listen,
+    on_both_loops,
+    proxy_process,
+    request,
+    response,
+    static_registry,
+)
+from waypost._net.open_files import files_max, raise_files_max
+
+pytestmark = [on_both_loops, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
+
+MIB = 1 << 20
+STREAMS = 2_000
+
+
+def peak_mib(process: psutil.Process) -> float:
+    """Return the kernel's record of the highest resident memory, which misses no short peak."""
+    (kib,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())
+    return int(kib) / 1024
+
+
+def transfer(sender: Peer, received: Iterator[bytes], mib: int, *, is_chunked: bool) -> None:
+    """Send data as fast as possible, and read it with pauses in which all buffers fill up."""
+
+    def send() -> int:
+        block, checksum = random.Random(0).randbytes(MIB), 0
+        for _ in range(mib):
+            sender.send(chunk(block) if is_chunked else block)
+            checksum = zlib.crc32(block, checksum)
+        sender.send(chunk(b"") if is_chunked else b"")
+        return checksum
+
+    with ThreadPoolExecutor(1) as thread:
+        sending, size, checksum, next_pause = thread.submit(send), 0, 0, 0
+        while size < mib * MIB:
+            if size >= next_pause:
+                time.sleep(0.02 if size else 0.3)
+                next_pause += 16 * MIB
+            data = next(received)
+            size, checksum = size + len(data), zlib.crc32(data, checksum)
+        assert checksum == sending.result()
+
+
+@pytest.mark.parametrize(
+    ("kind", "mib"), [("http", 1024), ("chunks", 64), ("https", 64), ("upgrade", 64), ("tcp", 64)]
+)
+def test_transfer_to_a_slow_reader_adds_at_most_10_mib(
+    tmp_path: Path, loop: str, kind: str, mib: int
+) -> None:
+    is_tunnel, is_chunked = kind in ("upgrade", "tcp"), kind == "chunks"
+    lines = UPGRADE if is_tunnel else [CHUNKED if is_chunked else length(mib * MIB)]
+    with ExitStack() as stack:
+        listener = stack.enter_context(listen())
+        arguments = ["tcp://orders:0" if kind == "tcp" else "orders:0"]
+        if kind == "https":
+            files = Certificates(tmp_path / "tls", host="orders.waypost")
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(files.path("server.crt"), files.path("server.key"))
+            listener = stack.enter_context(context.wrap_socket(listener, server_side=True))
+            arguments = ["https://orders:0", "--upstream-ca", files.path("ca.crt")]
+        running = proxy_process(tmp_path, loop, static_registry([listener]), *arguments)
+        address, proxy = stack.enter_context(running)
+        caller = stack.enter_context(Peer.to(address))
+        caller.send(request(b"PUT /", *lines))
+        instance = stack.enter_context(Peer(listener.accept()[0]))
+        head, before_mib = instance.read_head(), proxy.memory_info().rss / MIB
+        if is_tunnel:
+            instance.send(response(b"101 Switching Protocols", *lines))
+            caller.read_head(b"PUT")
+            for sender, reader in (caller, instance), (instance, caller):
+                transfer(sender, iter(reader.receive, b""), mib, is_chunked=False)
+        else:
+            transfer(caller, instance.stream(head), mib, is_chunked=is_chunked)
+            instance.send(response(b"200 OK", *lines))
+            transfer(instance, caller.stream(caller.read_head(b"PUT")), mib, is_chunked=is_chunked)
+        added_mib = peak_mib(proxy) - before_mib
+    print(f"{loop}, {kind}: {mib} MiB each way added {added_mib:.1f} to {before_mib:.1f} MiB")
+    assert added_mib <= 10
+
+
+@pytest.mark.parametrize("scheme", ["http", "tcp"])
+def test_2000_streams_work_from_a_soft_limit_of_1024_files(
+    tmp_path: Path, loop: str, scheme: str
+) -> None:
+    raise_files_max()
+    if files_max() < 2 * STREAMS + 90:
+        pytest.skip("The hard limit on open files is too low.")
+    with ExitStack() as stack:
+        listener = stack.enter_context(listen())
+        running = proxy_process(tmp_path, loop, static_registry([listener]), f"{scheme}://orders:0")
+        address, proxy = stack.enter_context(running)
+        before_mib, streams = peak_mib(proxy), []
+        for _ in range(STREAMS):
+            (caller := stack.enter_context(Peer.to(address))).send(request())
+            (instance := stack.enter_context(Peer(listener.accept()[0]))).read_request()
+            instance.send(response(b"200 OK", b"Content-Type: text/event-stream", CHUNKED))
+            streams.append((instance, caller.stream(caller.read_head(b"GET"))))
+        for event in b"data: first %d\n\n", b"data: second %d\n\n":
+            for number, (instance, _) in enumerate(streams):
+                instance.send(chunk(event % number))
+            for number, (_, events) in enumerate(streams):
+                assert next(events) == event % number
+        print(f"{loop}, {scheme}: {STREAMS} streams added {peak_mib(proxy) - before_mib:.1f} MiB")
