@@ -19,11 +19,10 @@ from tests.support.clients.xds.programs import envoy_program
 from tests.support.clients.xds.secured_cluster import HOSTS, NAME, SecuredCluster
 from tests.support.downloads import from_conda, installed
 from tests.support.paths import ROOT
-from tests.support.ports import free_ports
+from tests.support.ports import free_port, free_ports
 from tests.support.processes import WAYPOST, Process
 from tests.support.waiting import poll_until
 
-NGINX_LOG = "/var/log/nginx/waypost.log"
 PAGE = (ROOT / "docs/how-to/gateways.md").read_text()
 USERS = 4
 """The number of simultaneous requests under load."""
@@ -151,28 +150,35 @@ class Setup:
         self.start(from_conda("traefik", TRAEFIK), "--configfile", "traefik.yml")
 
     def start_nginx(self, *, keeps_marks: bool = False) -> None:
-        """Start nginx with the DNS of an agent."""
-        addresses = {"127.0.0.1:8080": f"127.0.0.1:{self.port}", ":9000": f":{self.upstream_port}"}
-        config = file_of("orders.conf", {**addresses, "127.0.0.1:8600": self._agent_dns()})
-        config = config.replace(NGINX_LOG, "access.log")
+        """Start nginx and the guide's proxy."""
+        port = free_port()
+        self._start_command("waypost proxy", PAGE.replace(":9000", f":{port}"))
+        config = file_of("orders.conf", {":8080": f":{self.port}", ":9000": f":{port}"})
         if keeps_marks:
             config = config.replace('proxy_set_header baggage "";', "")
-            config = config.replace('{"msec"', '{"baggage":"$http_baggage","msec"')
+        self._start_nginx(f"access_log off; {config}")
+
+    def start_direct_nginx(self, *instances: Upstream) -> None:
+        """Start an nginx that connects to the instances, and writes the guide's log with marks."""
+        marks = '{"baggage":"$http_baggage","msec"'
+        log = file_of("log.conf", {"/var/log/nginx/waypost.log": "access.log", '{"msec"': marks})
+        servers = "".join(
+            f"server {each.server_address[0]}:{each.server_port} max_fails=0;" for each in instances
+        )
+        self._start_nginx(
+            f"{log} upstream orders {{ {servers} }} server {{ listen 127.0.0.1:{self.port};"
+            "location / { set $waypost_service orders; proxy_pass http://orders; } }"
+        )
+
+    def _start_nginx(self, config: str) -> None:
         modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
         paths = " ".join(f"{module}_temp_path temp;" for module in modules)
         (self.directory / "nginx.conf").write_text(
             "daemon off; master_process off; pid nginx.pid; events {}\n"
-            f"http {{ {paths} access_log off; {config} }}"
+            f"http {{ {paths} {config} }}"
         )
         nginx = installed("nginx", "nginx-light")
         self.start(nginx, "-e", "stderr", "-p", self.directory, "-c", "nginx.conf")
-
-    def _agent_dns(self) -> str:
-        server = self.cluster.allow("edge-1", "--agent", "edge-1", "--resolve", "orders")
-        options = "--name", "edge-1", "--http-port", "0", "--dns-port", "0"
-        agent = self.cluster.enter_context(self.cluster.cli.start("agent", *options, server=server))
-        address: str = agent.read_json()["dns"]
-        return address
 
     def start(self, *command: str | Path) -> None:
         """Start a gateway for which ``NAME`` has the addresses of all nodes."""
@@ -184,8 +190,10 @@ class Setup:
 
     def start_report(self) -> Process:
         """Start the guide's pipeline."""
-        page = PAGE.replace(NGINX_LOG, "access.log")
-        (line,) = set(re.findall(r"^tail .*", page, re.MULTILINE))
+        return self._start_command("tail", PAGE)
+
+    def _start_command(self, start: str, page: str) -> Process:
+        (line,) = re.findall(rf"^{start} .*", page, re.MULTILINE)
         command = ["sh", "-c", line.replace("waypost", " ".join(WAYPOST))]
         process = Process(command, cwd=self.directory, env=self.cluster.cli.env, own_group=True)
         return self.cluster.enter_context(process)

@@ -4,6 +4,7 @@ import json
 import sys
 from collections import Counter
 
+import httpx2
 import pytest
 
 from tests.interop.gateways.setups import Setup, file_of
@@ -24,7 +25,7 @@ def start(setup: Setup, gateway: str) -> None:
         setup.start_traefik(uses_agent="agent" in gateway, has_parent="parent" in gateway)
 
 
-@pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-agent"])
+@pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-agent", "nginx"])
 def test_gateway_follows_a_split_and_survives_the_loss_of_any_node(
     setup: Setup, gateway: str
 ) -> None:
@@ -54,12 +55,14 @@ def test_outside_request_cannot_reach_a_lane(setup: Setup, gateway: str) -> None
     assert not ordinary.has_seen_mark
 
 
-@pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-agent"])
+@pytest.mark.parametrize("gateway", ["envoy", "traefik", "traefik-agent", "nginx"])
 def test_inside_request_reaches_its_lane_while_it_exists(setup: Setup, gateway: str) -> None:
     setup.enable_lanes()
     setup.add("a", "1")
     if gateway == "envoy":
         setup.start_envoy(keeps_marks=True)
+    elif gateway == "nginx":
+        setup.start_nginx(keeps_marks=True)
     else:
         setup.start_traefik(uses_agent="agent" in gateway, has_parent=True, keeps_marks=True)
     seen = set[str]()
@@ -104,9 +107,9 @@ def test_python_gateway_removes_the_mark(setup: Setup, app: str, lane: str) -> N
 
 @pytest.mark.parametrize("gateway", ["traefik", "nginx"])
 def test_marked_request_is_recognized_in_the_log(setup: Setup, gateway: str) -> None:
-    setup.add("a", "1")
+    instance = setup.add("a", "1")
     if gateway == "nginx":
-        setup.start_nginx(keeps_marks=True)
+        setup.start_direct_nginx(instance)
     else:
         setup.start_traefik(has_parent=True, keeps_marks=True)
     log = setup.directory / "access.log"
@@ -163,7 +166,7 @@ def test_bad_version_is_rolled_back(setup: Setup, gateway: str, fault: str) -> N
         new.delay_s *= 5
     setup.cluster.run("split", "orders", "1=100")
     start(setup, gateway)
-    report = setup.gateway if gateway == "envoy" else setup.start_report()
+    report = setup.start_report() if gateway == "traefik" else setup.gateway
 
     with setup.load():
         # The gateway is a witness only if it has reported before the rollout.
@@ -211,7 +214,7 @@ def test_traefik_logs_are_understood(setup: Setup) -> None:
 
 def test_nginx_logs_are_understood(setup: Setup) -> None:
     first, second = setup.add("a", "1"), setup.add("b", "1")
-    setup.start_nginx()
+    setup.start_direct_nginx(first, second)
 
     assert logged(setup, "/reset") == [("reset", True, True), ("reset", True, False)]
     assert logged(setup, "/hang", timeout_s=1) == [("canceled", True, False)]
@@ -219,6 +222,15 @@ def test_nginx_logs_are_understood(setup: Setup) -> None:
     first.stop()
     second.stop()
     assert logged(setup, "/") == [("connect", True, True), ("connect", True, False)]
-    for instance_id in "ab":
-        setup.cluster.run("deregister", "orders", instance_id)
-    poll_until(lambda: logged(setup, "/") == [(502, False, False)], "the call finds no instance")
+
+
+def test_nginx_serves_its_public_name_and_hides_internal_addresses(setup: Setup) -> None:
+    instance = setup.add("a", "1")
+    setup.start_nginx()
+
+    assert setup.get("/", 30, Host="shop.example.com", Origin="https://shop.example.com") == "1"
+    assert setup.get("/", 30, Host="other.example.com") == "403"
+    instance.stop()
+    response = httpx2.get(f"http://127.0.0.1:{setup.port}/reset", timeout=30)
+    assert response.status_code == 503
+    assert "127.0." not in response.text

@@ -30,6 +30,10 @@ mkdir items && echo 'green tea' > items/1
 waypost run orders --version 1 -- python -m http.server 8000 --bind 127.0.0.1 &
 waypost ready orders --version 1
 """
+REDIS = """
+waypost run redis --version 1 -- redis-server --port 6400 --bind 127.0.0.1 &
+waypost ready redis --version 1
+"""
 ORDERS_1_0 = """
 waypost allow orders --register orders --resolve orders --output orders.waypost
 printf 'import fastapi\\napp = fastapi.FastAPI()\\n' > orders.py
@@ -91,16 +95,14 @@ def test_chinese_tutorial_has_the_same_steps() -> None:
     assert _steps((ROOT / "docs/zh/quickstart.md").read_text()) == _steps(TUTORIAL)
 
 
-def test_node_calls_a_service_while_a_registry_node_is_down(tmp_path: Path) -> None:
+def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
     installed("node", "nodejs")
-    page = (ROOT / "docs/how-to/languages.md").read_text()
-    recipe = page.split("## Call an HTTP service")[1].split("\n## ")[0]
-    recipe = recipe.replace("10.0.0.1,10.0.0.2,10.0.0.3", "127.0.0.2,127.0.0.1")
+    installed("redis-server", "redis-server")
+    recipes, _ = (ROOT / "docs/how-to/languages.md").read_text().split("## Call a gRPC service")
 
-    output = _run([SECURED_NODE, STATIC_ORDERS, *_steps(recipe)], tmp_path)
+    output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *_steps(recipes)], tmp_path)
 
-    assert "The lookup at 127.0.0.2 failed" in output
-    assert "green tea" in output
+    assert re.findall("green tea|PONG", output) == ["green tea", "green tea", "PONG"]
 
 
 def _offered_versions(steps: list[str], directory: Path) -> list[str]:
