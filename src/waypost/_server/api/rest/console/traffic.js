@@ -61,8 +61,8 @@ export function caveats({ is_partial, current }) {
       h(
         "p.verdict",
         t(
-          "This service is not measured now, so its calls may be failing. Reports come from Python consumers, the server hooks, Envoy, gRPC clients and 'waypost report'.",
-          "此服务目前未被测量，其调用可能正在失败。上报来自 Python 消费者、服务端钩子、Envoy、gRPC 客户端和 waypost report。",
+          "This service is not measured now, so its calls may be failing. Reports come from Python consumers, the local proxy, the server hooks, Envoy, gRPC clients and 'waypost report'.",
+          "此服务目前未被测量，其调用可能正在失败。上报来自 Python 消费者、本地代理、服务端钩子、Envoy、gRPC 客户端和 waypost report。",
         ),
       ),
     current && h("small", coverageText(current)),

@@ -229,7 +229,8 @@ class RolloutOperations:
         elif not self._store.is_reported(status.service):
             warning = (
                 "No calls are being reported, so the version may not be measured. If the service "
-                "has calls, add the server hook, or pass a gateway's log to 'waypost report'."
+                "has calls, start its callers with 'waypost run --upstream', add the server hook, "
+                "or pass a gateway's log to 'waypost report'."
             )
         return replace(status, warning=warning)
 
