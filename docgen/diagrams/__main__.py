@@ -8,6 +8,7 @@ from pathlib import Path
 
 SOURCES = Path(__file__).parent
 IMAGES = SOURCES.parents[1] / "docs/images"
+SHOP = SOURCES.parents[1] / "examples/shop"
 STYLE = (
     *("-Gbgcolor=white", "-Gpad=0.2", "-Gfontname=Helvetica", "-Gfontsize=12"),
     *("-Nshape=box", "-Nstyle=rounded,filled", "-Nfillcolor=#f3f4f6", "-Ncolor=#6b7280"),
@@ -26,7 +27,8 @@ def main() -> None:
         # Browsers would show the titles, which are the nodes' internal names, as tooltips.
         svg = re.sub(r"<title>.*?</title>\n|<!--.*?-->\n", "", svg[svg.index("<svg") :])
         header = f"<!-- Written from {source.name} by python -m docgen.diagrams. -->\n"
-        (IMAGES / f"{source.stem}.svg").write_text(header + svg)
+        folder = SHOP if source.stem == "shop" else IMAGES
+        (folder / f"{source.stem}.svg").write_text(header + svg)
 
 
 if __name__ == "__main__":

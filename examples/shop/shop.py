@@ -20,13 +20,15 @@ from processes import HERE, RUN
 # Each node's native and HTTP port. They differ from the defaults, so another registry can run too.
 NODES = {"node-a": (19301, 19501), "node-b": (19302, 19502), "node-c": (19303, 19503)}
 CONSOLE = f"http://127.0.0.1:{NODES['node-c'][1]}"
-SERVICES = {
-    "storefront": "uvicorn storefront:app --port 0 --no-access-log",
-    "catalog": "gunicorn catalog:app",
-    "payments": "payments",
-    "receipts": "celery --app receipts worker --pool solo --without-mingle --without-gossip",
-}
 PYTHON = f"{shlex.quote(sys.executable)} -u -m"
+# The end of each service's 'waypost run' command.
+SERVICES = {
+    "storefront": f"-- {PYTHON} uvicorn storefront:app --port 0 --no-access-log",
+    "catalog": f"-- {PYTHON} gunicorn catalog:app",
+    "payments": f"-- {PYTHON} payments",
+    "receipts": f"-- {PYTHON} celery -A receipts worker -P solo --without-mingle --without-gossip",
+    "shipping": "--upstream CATALOG_URL -- node shipping.mjs",
+}
 FIRST_INSTANCES = ["storefront", "catalog", "catalog", "payments", "payments", "receipts"]
 NODE_READY = '"event": "ready"'
 REGISTERED = "Waypost registered"
@@ -39,6 +41,12 @@ def waypost(arguments: str) -> str:
     if result.returncode != 0:
         sys.exit(f"'waypost {arguments}' failed:\n{result.stdout}{result.stderr}")
     return result.stdout
+
+
+def has_nodejs() -> bool:
+    """Return True if Node.js is installed, and is new enough to have ``fetch``."""
+    node = shutil.which("node")
+    return bool(node and subprocess.call([node, "-e", "fetch"], stderr=subprocess.DEVNULL) == 0)
 
 
 def start_node(name: str) -> None:
@@ -67,9 +75,11 @@ def start_instance(service: str, version: str, lane: str = "") -> str:
     options = f"--id {name} --version {shlex.quote(version)}"
     processes.start(
         name,
-        f"waypost run {service} {options} -- {PYTHON} {SERVICES[service]}",
+        f"waypost run {service} {options} {SERVICES[service]}",
         WAYPOST=f"@{RUN}/{'developer' if lane else service}.waypost",
         WAYPOST_LANE=lane,
+        CATALOG_URL="http://catalog.waypost",
+        SHIPPING_URL="http://shipping.waypost" if processes.names("shipping") else "",
     )
     return name
 
@@ -99,7 +109,12 @@ def open_shop() -> None:
     print("Starting a secured cluster of three nodes...", flush=True)
     start_cluster()
     print("Starting the services...", flush=True)
-    for name in [start_instance(service, "1.0") for service in FIRST_INSTANCES]:
+    if has_nodejs():
+        services = ["shipping", *FIRST_INSTANCES]  # The storefront's settings depend on shipping.
+    else:
+        services = FIRST_INSTANCES
+        print("The shop runs without shipping, which needs Node.js 18 or later.", flush=True)
+    for name in [start_instance(service, "1.0") for service in services]:
         processes.wait_for_output(name, REGISTERED)
     processes.start(
         "customers", f"waypost run -- {PYTHON} customers", WAYPOST=f"@{RUN}/customers.waypost"

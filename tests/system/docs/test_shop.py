@@ -1,6 +1,7 @@
 """Run a copy of examples/shop."""
 
 import math
+import os
 import re
 import shutil
 import signal
@@ -9,15 +10,18 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from uuid import uuid4
 
 import httpx
 import pytest
 
+from tests.support.downloads import installed
 from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
 from tests.support.processes import Process, run_process
+from tests.support.waiting import poll_until
 
-# The shop starts ten processes.
+# The shop starts eleven processes.
 pytestmark = [pytest.mark.prove, pytest.mark.timeout(300)]
 
 
@@ -28,7 +32,7 @@ def _private_ports() -> Iterator[None]:
 
 
 @pytest.fixture
-def shop(tmp_path: Path) -> Iterator[Path]:
+def shop(tmp_path: Path, has_node: bool) -> Iterator[Path]:
     """Run the shop as the first terminal does, and return the directory with its logs."""
     pytest.importorskip("grpc_tools", reason="Install examples/shop/requirements.txt.")
     copy = tmp_path / "examples/shop"
@@ -36,9 +40,11 @@ def shop(tmp_path: Path) -> Iterator[Path]:
     # Run the target's recipe with this interpreter, because make would install packages.
     assert "/python examples/shop/shop.py up\n" in (ROOT / "Makefile").read_text()
     up = [sys.executable, "examples/shop/shop.py", "up"]
-    with Process(up, cwd=tmp_path) as process:
+    path = Path(installed("node", "nodejs")).parent if has_node else tmp_path
+    with Process(up, cwd=tmp_path, env=os.environ | {"PATH": str(path)}) as process:
         try:
             _log_in(process)
+            assert ("runs without shipping" in process.out) != has_node
             yield copy / ".run"
             groups = [int(path.read_text()) for path in copy.glob(".run/*.pid")]
         finally:
@@ -51,6 +57,7 @@ def shop(tmp_path: Path) -> Iterator[Path]:
     assert [s for s in sessions if int(s.split()[0]) in groups and "Z" not in s] == []
 
 
+@pytest.mark.parametrize("has_node", [True, False])
 def test_shop_serves_orders(shop: Path, tmp_path: Path) -> None:
     readme = (ROOT / "examples/shop/README.md").read_text()
     [commands] = re.findall(r"(?ms)^```sh\n(.*?)^```", readme)
@@ -61,6 +68,23 @@ def test_shop_serves_orders(shop: Path, tmp_path: Path) -> None:
         result = shell.wait()
 
     assert re.search(r"Orders: [1-9]\d* placed, 0 failed", result.out), result
+
+
+@pytest.mark.parametrize("has_node", [True])
+def test_shipping_fee_follows_the_prices_of_a_lane(shop: Path) -> None:
+    script = f"source {shop}/env; shop start catalog --version half-price --lane sale; shop url"
+    result = run_process(["bash", "-ec", script])
+    assert result.code == 0, result
+
+    def price_of_two_teapots(**headers: str) -> int:
+        url, order = f"{result.out.split()[-1]}/orders/{uuid4()}", {"product": 2, "quantity": 2}
+        return int(httpx.put(url, json=order, headers=headers, timeout=30).json()["cents"])
+
+    assert price_of_two_teapots() == 5800
+    poll_until(
+        lambda: price_of_two_teapots(baggage="waypost-lane=sale") == 2900 + 490,
+        "the halved price is too low for free shipping",
+    )
 
 
 def test_shop_names_a_port_that_is_in_use(tmp_path: Path) -> None:

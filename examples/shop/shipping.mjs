@@ -1,0 +1,28 @@
+// The shipping service (Node) quotes a fee. It calls the catalog through 'waypost run --upstream'.
+
+import { createServer } from "node:http";
+
+const FEE_CENTS = 490;
+const FREE_FROM_CENTS = 5000;
+
+async function quote(request) {
+  const order = new URL(request.url, "http://shipping").searchParams;
+  const { baggage } = request.headers;
+  const response = await fetch(`${process.env.CATALOG_URL}/products/${Number(order.get("product"))}`, {
+    headers: baggage ? { baggage } : {}, // This header keeps a marked request in its lane.
+    signal: AbortSignal.timeout(5000),
+  });
+  if (!response.ok) throw new Error(`The catalog responded with ${response.status}.`);
+  const total = (await response.json()).cents * Number(order.get("quantity"));
+  return { cents: total >= FREE_FROM_CENTS ? 0 : FEE_CENTS };
+}
+
+createServer(async (request, response) => {
+  try {
+    const body = JSON.stringify(await quote(request));
+    response.writeHead(200, { "Content-Type": "application/json" }).end(body);
+  } catch (error) {
+    console.error(error);
+    response.writeHead(502).end();
+  }
+}).listen(0, "127.0.0.1");
