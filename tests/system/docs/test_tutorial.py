@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.downloads import installed
 from tests.support.namespaces import private_loopback
+from tests.support.pages import Page
 from tests.support.paths import ROOT
 from tests.support.processes import Process
 
@@ -33,6 +34,29 @@ waypost ready orders --version 1
 REDIS = """
 waypost run redis --version 1 -- redis-server --port 6400 --bind 127.0.0.1 &
 waypost ready redis --version 1
+"""
+REDIS_PRIMARY = """
+export REDIS_PASSWORD=tea
+waypost run redis --version 2 --tag primary -- \
+    redis-server --port 6401 --bind 127.0.0.1 --requirepass tea &
+waypost ready redis --version 2
+cat > worker <<END
+#!/usr/bin/env python
+import os, redis
+print({redis.from_url(os.environ["REDIS_URL"]).info()["tcp_port"] for _ in range(20)})
+END
+chmod +x worker
+"""
+CHAT = """
+waypost run chat --version 1 -- python -c '
+from websockets.sync.server import serve
+serve(lambda peer: peer.send(peer.request.path), "127.0.0.1", 8000).serve_forever()' &
+waypost ready chat --version 1
+cat > bot.py <<END
+import os, websockets.sync.client
+with websockets.sync.client.connect(os.environ["CHAT_URL"]) as chat:
+    print("Joined", chat.recv())
+END
 """
 ORDERS_1_0 = """
 waypost allow orders --register orders --resolve orders --output orders.waypost
@@ -103,6 +127,19 @@ def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
     output = _run([SECURED_NODE, STATIC_ORDERS, REDIS, *_steps(recipes)], tmp_path)
 
     assert re.findall("green tea|PONG", output) == ["green tea", "green tea", "PONG"]
+
+
+def test_redis_py_reaches_only_the_primary_through_the_proxy(tmp_path: Path) -> None:
+    installed("redis-server", "redis-server")
+    command = Page("databases.md").command("REDIS_URL=")
+
+    assert "{6401}" in _run([SECURED_NODE, REDIS, REDIS_PRIMARY, command], tmp_path)
+
+
+def test_websockets_library_connects_through_the_proxy(tmp_path: Path) -> None:
+    command = Page("call-services.md").command("CHAT_URL=")
+
+    assert "Joined /rooms/1" in _run([SECURED_NODE, CHAT, command], tmp_path)
 
 
 def _offered_versions(steps: list[str], directory: Path) -> list[str]:
