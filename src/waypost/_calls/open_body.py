@@ -8,6 +8,7 @@ Invariants:
   and the next call to the service passes it to the pool. The traffic report counts it at once.
 """
 
+from asyncio import CancelledError
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from time import monotonic_ns
 from typing import Any, Final, TypeVar
@@ -98,6 +99,13 @@ class OpenBody:
         else:
             self._waited_ns += silent_ns
             self.close()
+
+    def abandon(self, silent_s: float) -> None:
+        """End the attempt, because the caller has left ``silent_s`` after the latest data."""
+        for started in self._open[:]:
+            silent_ns = int(silent_s * 1e9)
+            self._waited_ns = monotonic_ns() - started.began_ns - silent_ns
+            self._interrupt(CancelledError(), silent_ns)
 
     def arrive(self) -> None:
         """End the attempt now, for a library that receives the body without the caller's help."""

@@ -3,7 +3,8 @@
 asyncio's own TLS transport holds a 256 KB buffer per connection, and allocates two more for every
 read. That is most of the memory of a client, and a third of the CPU time of an idle one.
 
-Only TLS 1.3 is supported, in which a write never has to wait for a read.
+The context must forbid renegotiation, as TLS 1.3 does, so that no write has to wait for a read.
+The protocol's ``eof_received`` is called only after the server's ``close_notify``.
 """
 
 import asyncio
@@ -79,6 +80,12 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     def is_closing(self) -> bool:
         return self._tcp.is_closing()
 
+    def can_write_eof(self) -> bool:
+        return False
+
+    def get_write_buffer_size(self) -> int:
+        return self._tcp.get_write_buffer_size()
+
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast("asyncio.Protocol", protocol)
 
@@ -124,7 +131,8 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self._protocol.data_received(b"".join(records))
         if self._error is not None:
             self.abort()
-        elif records and not records[-1]:
+        elif self._protocol is not None and records and not records[-1]:
+            self._protocol.eof_received()
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -6,6 +6,7 @@ from time import monotonic
 from typing import Final
 
 from waypost._calls.open_websocket import OpenWebSocket
+from waypost._protocol.traffic import PATIENCE_S
 from waypost._proxy.connection import Connection
 from waypost._proxy.exchange import Exchange
 from waypost._proxy.hosts import Hosts
@@ -135,8 +136,8 @@ class CallerConnection(Connection):
         self._timer = self._port.loop.call_later(seconds, action)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
         exchange, self._exchange, self._is_finished = self._exchange, None, True
+        super().connection_lost(exc)
         if exchange is not None:
             exchange.cancel()
         if self._timer is not None:
@@ -146,6 +147,14 @@ class CallerConnection(Connection):
     @property
     def awaits_response(self) -> bool:
         return self._exchange is not None and self._exchange.response is None
+
+    def close_if_unused(self) -> None:
+        """Notice a caller that has left while the proxy does not read, as for a hung instance."""
+        is_stuck = not self.is_reading and monotonic() - self._received_s > PATIENCE_S
+        if is_stuck and self.awaits_response:
+            self.enable_keepalive()  # The caller's FIN may wait behind its data.
+            if self.has_hung_up():
+                self.transport.abort()
 
     def close_if_idle(self) -> None:
         if self._exchange is None and not self._parser.is_in_request:

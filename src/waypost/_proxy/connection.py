@@ -2,6 +2,8 @@
 
 import asyncio
 import errno
+import os
+import select
 import socket
 import struct
 import sys
@@ -14,6 +16,8 @@ BUFFER_BYTES: Final = 64 * 1024
 
 The size covers ordinary API requests, and equals the write buffer of an asyncio transport.
 """
+_KEEPALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 9}
+"""The defaults of Go's dialer, which detect a dead peer within 150 seconds."""
 _NO_LINGER: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
 
 
@@ -37,8 +41,15 @@ class Connection(asyncio.Protocol, ABC):
         self.transport = cast("asyncio.Transport", transport)
         self.open_connections.add(self)
 
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+    def connection_lost(self, exc: Exception | None) -> None:
         self.open_connections.discard(self)
+        if exc is not None and self.transport.can_write_eof():  # The connection has no TLS.
+            # A server that rejects an upload responds and resets the connection. If a write notices
+            # the reset first, the transport does not read that response.
+            with suppress(OSError):
+                sock = self.transport.get_extra_info("socket")
+                if sock and (data := os.read(sock.fileno(), BUFFER_BYTES)):
+                    self.data_received(data)
 
     def pause_writing(self) -> None:
         self.is_full = True
@@ -58,7 +69,7 @@ class Connection(asyncio.Protocol, ABC):
             self.transport.write(data)
 
     def write_eof(self) -> None:
-        """Close the sending side. This has no effect with TLS, for which asyncio cannot do it."""
+        """Close the sending side, except with TLS, which has no half-close before version 1.3."""
         if not self.transport.is_closing() and self.transport.can_write_eof():
             with suppress(OSError):  # The peer has reset the connection.
                 self.transport.write_eof()
@@ -80,6 +91,20 @@ class Connection(asyncio.Protocol, ABC):
                 return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)
         return False
 
+    def has_hung_up(self) -> bool:
+        """Return True if the peer has closed, although its input is unread. This needs Linux."""
+        if sys.platform != "linux" or self.transport.is_closing():
+            return False
+        poll = select.poll()
+        poll.register(self.transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
+        return bool(poll.poll(0))
+
+    def enable_keepalive(self) -> None:
+        self.set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEPALIVE.items():
+            if hasattr(socket, option):
+                self.set_option(socket.IPPROTO_TCP, getattr(socket, option), value)
+
     def set_option(self, level: int, option: int, value: int | bytes) -> None:
         if sock := self.transport.get_extra_info("socket"):
             with suppress(OSError):  # The connection may have just ended.
@@ -92,3 +117,6 @@ class Connection(asyncio.Protocol, ABC):
 
     def close_if_idle(self) -> None:
         """Close the connection if that interrupts nothing."""
+
+    def close_if_unused(self) -> None:
+        """Close the connection if no caller needs it. The proxy calls this method every second."""

@@ -12,8 +12,7 @@ from waypost._calls.reuse import is_event_stream
 from waypost._client.lanes import Mark, mark_of
 from waypost._protocol.destinations import Destination
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.statuses import RESET, TIMEOUT
-from waypost._protocol.traffic import PATIENCE_S
+from waypost._protocol.statuses import RESET
 from waypost._proxy.connection import BUFFER_BYTES, Connection
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.hosts import Hosts, through_proxy
@@ -115,9 +114,10 @@ class Exchange:
         self.caller.write(head + (response.in_chunks(data) if self._is_chunked else data))
         self.has_responded = response.is_complete
         if (body := self.open_body) is not None:
-            if response.error is not None and not self.request.is_last:
+            # A slow caller can prolong a response, or make the instance give up on it.
+            if response.error is not None and not (self.request.is_last or self._has_slow_caller):
                 body.end_with(RESET)
-            elif response.is_complete:  # The instance is not slow because its caller is.
+            elif response.is_complete:
                 (body.close if self._has_slow_caller else body.arrive)()
             self._has_slow_caller |= self.caller.is_full
         if response.error is not None:
@@ -159,17 +159,12 @@ class Exchange:
         if (task := self._task) is not None:
             self._task = None
             task.cancel()
-        if self.open_body is not None:
-            self.open_body.end_with(TIMEOUT if self._is_stalled() else "")
+        if (body := self.open_body) is not None and self.response is not None:
+            # Silence is normal in an event stream, which only its caller ends.
+            may_pause = self._has_slow_caller or is_event_stream(self.response.content_type)
+            if self.instance is None or may_pause or not self.request.is_complete:
+                body.close()
+            else:
+                body.abandon(monotonic() - self.instance.received_s)
         if self.instance is not None:
             self.instance.abort()
-
-    def _is_stalled(self) -> bool:
-        """Return True if the instance has stopped sending a body that is not a stream."""
-        instance, response = self.instance, self.response
-        if instance is None or response is None or self._has_slow_caller:
-            return False
-        is_stream = response.size or is_event_stream(response.content_type)
-        is_due = response.has_known_end or not is_stream
-        is_silent = monotonic() - instance.received_s >= PATIENCE_S
-        return is_due and is_silent and self.request.is_complete

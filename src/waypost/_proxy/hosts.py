@@ -24,7 +24,8 @@ class Hosts:
 
     def __init__(self, service: str, local: tuple[str, int], allowed: Iterable[str]) -> None:
         """Allow the host ``service``, the connection's ``local`` address and some glob patterns."""
-        self._service_names = service, service.removesuffix(".waypost")
+        short = service.removesuffix(".waypost")  # With a dot, it could be a public domain.
+        self._service_names = (service,) if "." in short else (service, short)
         self._local, self._allowed = local, allowed
         self._own_host: bytes | None = None
         """The latest ``Host`` that has named the proxy. Most callers never send another."""

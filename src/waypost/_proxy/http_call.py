@@ -10,6 +10,7 @@ from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._protocol.destinations import Destination
+from waypost._protocol.traffic import PATIENCE_S
 from waypost._proxy.connection import BUFFER_BYTES
 from waypost._proxy.errors import ProxyError, bad_request
 from waypost._proxy.instance import Borrower, ConnectionPool, InstanceConnection
@@ -30,7 +31,8 @@ class HttpCall(ProxyCall[Response]):
         self.port, self._exchange, self._host = port, exchange, host
         self._request = request = exchange.request
         self.needs_tls = port.needs_tls
-        can_resend = int(request.fields.get(b"content-length", 0)) <= BUFFER_BYTES
+        # Unlike ``int``, ``float`` accepts any number of leading zeros.
+        can_resend = float(request.fields.get(b"content-length", 0)) <= BUFFER_BYTES
         super().__init__(port.router, route, request.method.decode(), can_resend, inf)
 
     def headers(self) -> HeaderItems:
@@ -50,8 +52,8 @@ class HttpCall(ProxyCall[Response]):
             self.settings.server_name,
         )
         self.to = pool.to
-        # The proxy hides the instance's Keep-Alive header from the caller, so it also checks the
-        # age of a connection to an only instance.
+        # The proxy hides the instance's Keep-Alive header from the caller, so it checks the age of
+        # a connection even if the service has only one instance.
         connection = await pool.take(endpoint, self.checks_age or not self.is_idempotent)
         if connection is None:
             make = partial(InstanceConnection, port.connections, pool)
@@ -63,6 +65,12 @@ class HttpCall(ProxyCall[Response]):
             if self.limit_s < inf:
                 await self._limit(waiter, connection)
             return await waiter
+        except ProxyError as error:
+            # An instance may give up on a caller that has closed, or has stopped its upload.
+            is_silent = monotonic() - connection.sent_s >= min(PATIENCE_S, self.limit_s / 2)
+            if self._request.is_last or (is_silent and self._is_callers_turn(connection)):
+                error.outcome = "client_error"
+            raise
         except asyncio.CancelledError:
             if self._is_callers_turn(connection):
                 raise bad_request("The caller left before its request was complete.") from None

@@ -1,16 +1,15 @@
 """The HTTP connections to an instance, and their pool.
 
 A connection is reused only if its request and its response have both ended, and no further byte has
-arrived. A response therefore cannot reach another caller.
+arrived.
 """
 
 import asyncio
-import os
-from contextlib import suppress
 from time import monotonic
 from typing import Protocol
 
 from waypost._balance import TrackedEndpoint
+from waypost._calls.instance_pools import UNUSED_S
 from waypost._calls.reuse import is_too_old, reuse_of
 from waypost._protocol.call_target import TARGET_HEADER, target_of
 from waypost._protocol.destinations import Destination
@@ -128,9 +127,8 @@ class InstanceConnection(Connection):
             return
         if response is not None:
             self._release_if_done(request, response)
-        if (
-            self._borrower is not None or not is_awaited
-        ):  # Otherwise, the call has all that it needs.
+        # If the whole response has just arrived, the call forwards it when it resumes.
+        if self._borrower is not None or not is_awaited:
             borrower.caller.advance()
 
     def _release_if_done(self, request: Request, response: Response) -> None:
@@ -140,6 +138,7 @@ class InstanceConnection(Connection):
         # An instance that has not read a body may take it for another request, and respond again.
         may_be_unread = request.size and (
             self.sent_s > self.received_s
+            or response.status >= 300
             or request.method in (b"GET", b"HEAD")
             or self.transport.get_write_buffer_size()
         )
@@ -170,12 +169,6 @@ class InstanceConnection(Connection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if exc is not None and self._borrower is not None and not self._pool.to.uses_tls:
-            # A server that rejects an upload responds and resets the connection. If a write notices
-            # the reset first, the transport does not read that response.
-            with suppress(OSError):
-                if sock := self.transport.get_extra_info("socket"):
-                    self.data_received(os.read(sock.fileno(), BUFFER_BYTES))
         self._end(_terminated())
         self._parser.close()
 
@@ -187,9 +180,7 @@ class InstanceConnection(Connection):
             return
         if response is not None and not response.is_complete:
             response.error = error
-        if borrower.request.is_last:  # The instance has concluded that the caller has left.
-            self._waiter.cancel()
-        elif not self._waiter.done():
+        if not self._waiter.done():
             self._waiter.set_exception(error)
             if self.chunked_type is not None:
                 self._pool.reuse.note_closed()
@@ -210,6 +201,10 @@ class InstanceConnection(Connection):
         if self._borrower is not None:
             self._borrower.instance = None
         self._borrower = self._parser.response = None
+
+    def close_if_unused(self) -> None:
+        if monotonic() - self.received_s > UNUSED_S:
+            self.close_if_idle()
 
     def close_if_idle(self) -> None:
         if self in self._pool.idle:

@@ -19,15 +19,18 @@ from waypost._proxy.errors import ProxyError, bad_request
 HEAD_BYTES_MAX: Final = 1 << 20
 """The limit on an unfinished head or trailers. Go's server has this limit, and most have less."""
 CHUNKED: Final = b"Transfer-Encoding: chunked"
-_HOP_BY_HOP: Final = b"connection keep-alive proxy-authorization proxy-connection te upgrade"
-_REPLACED: Final = b"host transfer-encoding " + TARGET_HEADER.encode()
-_READ: Final = b"baggage content-length content-type expect location origin sec-fetch-site"
-_IS_FORWARDED: Final = {
-    name: names is _READ for names in (_HOP_BY_HOP, _REPLACED, _READ) for name in names.split()
-}
-"""The headers that the proxy reads, and whether it forwards them."""
+_REMOVED: Final = frozenset((
+    b"connection", b"keep-alive", b"proxy-authorization", b"proxy-connection", b"te",
+    b"transfer-encoding", b"upgrade", b"host", TARGET_HEADER.encode(),
+))  # fmt: skip
+"""The hop-by-hop headers, and the other headers that the proxy writes itself."""
+_READ: Final = _REMOVED | {
+    b"baggage", b"content-length", b"content-type", b"expect", b"location", b"origin",
+    b"sec-fetch-site",
+}  # fmt: skip
 _HTTP_UPGRADES: Final = (b"h2", b"http/", b"tls")
 """Offers to change HTTP itself. After such an upgrade, all requests would go to one instance."""
+_NO_HTTP_2: Final = "This port does not serve HTTP/2. Use HTTP/1.1, or xDS for gRPC."
 
 
 class Message(msgspec.Struct, eq=False):
@@ -126,10 +129,10 @@ class _Parser:
         self.unfinished_bytes = 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if (key := name.lower()) in _IS_FORWARDED:
+        if (key := name.lower()) in _READ:
             fields, value = self._fields, value.rstrip()
             fields[key] = fields[key] + b"," + value if key in fields else value
-            if not _IS_FORWARDED[key]:
+            if key in _REMOVED:
                 return
         self._lines.append(name + b": " + value)
 
@@ -143,7 +146,7 @@ class _Parser:
         if (message := self._message) is not None:
             self._message, message.is_complete = None, True
             if self._lines or self._fields:
-                message.trailers = without(self._lines, _IS_FORWARDED)
+                message.trailers = without(self._lines, _READ)
                 self._lines, self._fields = [], {}
 
     def _begin_body(self, message: Message) -> None:
@@ -177,7 +180,11 @@ class RequestParser(_Parser, BaseRequestParser):
             except ProxyRequest:
                 self._fail("This port leads to one service. Use it as the URL, not as $HTTP_PROXY.")
             except MalformedRequest as error:
-                self._fail(f"{error} Send plain HTTP/1.1. gRPC needs xDS, and others need tcp://.")
+                self._fail(
+                    _NO_HTTP_2
+                    if data.startswith(b"PRI * ")
+                    else f"{error} Fix the request, or use tcp:// for another protocol."
+                )
 
     def close(self) -> None:
         """Break the reference cycle with llhttp."""
@@ -220,7 +227,7 @@ class RequestParser(_Parser, BaseRequestParser):
         lines, fields = self._lines, self._fields
         self._lines, self._fields, self._url = [], {}, b""
         fields.pop(b"upgrade", None)
-        return lines + [b"%s: %s" % each for each in fields.items() if not _IS_FORWARDED[each[0]]]
+        return lines + [b"%s: %s" % each for each in fields.items() if each[0] in _REMOVED]
 
 
 class ResponseParser(_Parser):

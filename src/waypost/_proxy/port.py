@@ -1,10 +1,9 @@
 """The state that the connections to one local port share, and the base of their calls."""
 
 import asyncio
-import socket
 import ssl
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -12,18 +11,19 @@ from waypost._balance import Outcome
 from waypost._calls.balancer import CallRouter
 from waypost._calls.call import shorter
 from waypost._calls.failover import Step
-from waypost._calls.instance_pools import UNUSED_S, InstancePools
+from waypost._calls.instance_pools import InstancePools
 from waypost._calls.loops import AsyncCall
 from waypost._calls.route import Route
 from waypost._client.application import SafeLogger
 from waypost._client.lanes import Mark, mark_of
 from waypost._client.service import StartedCall
+from waypost._client.tls_transport import TlsTransport
 from waypost._log_limit import LogLimit
 from waypost._protocol.destinations import Destination
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.connection import Connection
 from waypost._proxy.errors import ProxyError, connect_error
-from waypost._proxy.instance import ConnectionPool, InstanceConnection
+from waypost._proxy.instance import ConnectionPool
 from waypost._proxy.upstreams import Upstream
 from waypost.errors import WaypostError
 
@@ -31,8 +31,6 @@ log = SafeLogger("waypost.client")
 
 _LOG_EVERY_S: Final = 10.0
 """The minimum time between two log lines for one type of error, so that calls cannot flood it."""
-_KEEPALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 9}
-"""The defaults of Go's dialer. A caller's own probes end at the proxy, and find no dead machine."""
 _C = TypeVar("_C", bound=Connection)
 _R = TypeVar("_R")
 
@@ -74,20 +72,20 @@ class LocalPort:
 
     async def watch(self) -> None:
         """Load the service and keep it loaded, so that a first call needs no registry."""
-        with suppress(ProxyError):  # Each call reports the error.
+        try:
             for mark in None, mark_of("", self.lane):
                 (route := await self.route(mark)).service.holders.add(self)
                 if route.error is not None:
-                    self.warn(ProxyError("destination_unavailable", str(route.error)))
+                    raise ProxyError("destination_unavailable", str(route.error))
+        except ProxyError as error:
+            self.warn(error)
 
     def close_unused(self) -> None:
-        """Close the idle connections to instances that have left, and those that are old."""
+        """Close the connections that no caller needs."""
         for pool in self.pools.take_unused():
             pool.close()
-        before_s = monotonic() - UNUSED_S
         for each in list(self.connections):
-            if isinstance(each, InstanceConnection) and each.received_s < before_s:
-                each.close_if_idle()
+            each.close_if_unused()
 
     def warn(self, error: ProxyError) -> None:
         """Log an error, because a TCP caller gets no message, and many HTTP callers hide it."""
@@ -102,18 +100,29 @@ class ProxyCall(AsyncCall[_R]):
 
     async def connect(self, to: Destination, make: Callable[[], _C]) -> _C:
         """Open a connection for the current attempt."""
-        context, name = (self.port.tls_context(), to.name) if to.uses_tls else (None, None)
         try:
             async with asyncio.timeout(shorter(None, min(self.connect_s, self.limit_s))):
-                _, connection = await self.port.loop.create_connection(
-                    make, to.host, to.port, ssl=context, server_hostname=name
-                )
+                if to.uses_tls:
+                    connection = await self._connect_with_tls(to, make)
+                else:
+                    _, connection = await self.port.loop.create_connection(make, to.host, to.port)
         except OSError as error:
             raise connect_error(error, to) from error
-        connection.set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _KEEPALIVE.items():
-            if hasattr(socket, option):
-                connection.set_option(socket.IPPROTO_TCP, getattr(socket, option), value)
+        connection.enable_keepalive()  # The caller's own probes test only the proxy.
+        return connection
+
+    async def _connect_with_tls(self, to: Destination, make: Callable[[], _C]) -> _C:
+        # The TLS transport of uvloop 0.24 loses data if the server closes while reading is paused.
+        context = self.port.tls_context()
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        tls = TlsTransport(context, to.name)
+        with ExitStack() as on_error:
+            on_error.callback(tls.handshake.cancel)
+            await self.port.loop.create_connection(lambda: tls, to.host, to.port)
+            on_error.callback(tls.abort)
+            await tls.handshake
+            tls.start(connection := make())
+            on_error.pop_all()
         return connection
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:

@@ -29,6 +29,7 @@ _IN_VARIABLE: Final = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 """Matches a service's host in a URL, or in addresses such as ``a.waypost:9092,b:9092``."""
+_IN_QUERY: Final = re.compile(r"://[^?]*\?\S*=$")
 
 
 class Upstream(NamedTuple):
@@ -63,10 +64,10 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
         validate_service(host)
         host = full_host_of(host)
     _validate_host(host)
-    sockets = [_listen(address, port := int(match["port"]))]
-    if address == LOOPBACK and port:  # Some clients try only the first address of "localhost".
-        with suppress(Invalid):
-            sockets.append(_listen("::1", port))
+    port = int(match["port"])
+    # Many clients try IPv6 first for "localhost", and some try nothing else.
+    addresses = [address, "::1"] if address == LOOPBACK and port and _has_ipv6() else [address]
+    sockets = [_listen(each, port) for each in addresses]
     return Upstream(match["scheme"] or "http", host, None, sockets)
 
 
@@ -79,7 +80,10 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
     upstreams: list[Upstream] = []
 
     def replace(match: re.Match[str]) -> str:
-        if not (match["scheme"] or match["port"]):  # The program gets the port from elsewhere.
+        before = match.string[: match.start()]
+        # For a host that stands alone, the program gets the port from elsewhere.
+        may_have_port = match["scheme"] or match["port"] or (upstreams and before.endswith(","))
+        if not may_have_port or _IN_QUERY.search(before):
             return match[0]
         scheme, port = (match["scheme"] or "tcp").lower(), int(match["port"] or 0) or None
         _validate_host(host := match["host"].lower())
@@ -117,6 +121,13 @@ def _validate_host(host: str) -> None:
             f"{host} names a machine. Name a service, as in orders.waypost.", field="upstream"
         )
     validate_service(candidates[0].service)
+
+
+def _has_ipv6() -> bool:
+    with suppress(OSError), socket.socket(socket.AF_INET6) as probe:
+        probe.bind(("::1", 0))
+        return True
+    return False
 
 
 def _listen(address: str, port: int) -> socket.socket:

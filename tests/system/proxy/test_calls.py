@@ -207,3 +207,10 @@ async def test_stop_lets_a_response_finish(client: httpx2.AsyncClient) -> None:
             asyncio.get_running_loop().call_later(0.3, group.resume.set)
 
         assert await response.aread() == b"ab"
+
+
+async def test_short_name_that_may_be_a_public_domain_is_refused(
+    client: httpx2.AsyncClient,
+) -> None:
+    async with replicas() as group, proxy_url(group.balancer(), "orders.example") as url:
+        assert (await client.get(url, headers={"Host": "orders.example"})).status_code == 403

@@ -11,6 +11,16 @@ from waypost.errors import Invalid
     [
         ("http://orders.waypost/v1?a=b", "http://LOCAL/v1?a=b", [("http", "orders", None)]),
         ("HTTPS://Orders.waypost.:8443", "http://LOCAL", [("https", "orders", 8443)]),
+        (
+            "http://a.waypost?to=http://b.waypost",
+            "http://LOCAL?to=http://b.waypost",
+            [("http", "a", None)],
+        ),
+        (
+            "nats://a.waypost,b.waypost",
+            "nats://LOCAL,LOCAL",
+            [("nats", "a", None), ("tcp", "b", None)],
+        ),
         ("wss://chat.waypost", "ws://LOCAL", [("wss", "chat", None)]),
         (
             "redis://:a.waypost:1@db.waypost/0",
