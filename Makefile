@@ -111,7 +111,7 @@ test: $(VENV)/.tests  ## Run the unit tests, which need only Python (5 to 10 min
 	$(if $(filter Linux,$(shell uname)),$(FORKED),$(PYTEST)) $(LIGHT) tests/unit -m "not prove"
 
 test-kubernetes: WORKERS = 4
-test-kubernetes: $(STAMP)  ## Test on a disposable cluster (TEST_KUBECONFIG=FILE TEST_IMAGE=NAME:TAG)
+test-kubernetes: $(STAMP)  ## Test on a disposable cluster (needs TEST_KUBECONFIG, TEST_IMAGE and TEST_GO_IMAGE)
 	$(PYTEST) $(LIGHT) tests/kubernetes
 
 matrix: MATRIX_VENV = $(VENV)/matrix-$(shell $(PYTHON) -c 'import platform; print(platform.python_version())')
@@ -147,7 +147,7 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-a
 	--custom-compile-command 'make lock' $(UPGRADE) pyproject.toml
 lock: $(VENV)/.packaging  ## Update the locked versions after a change of pyproject.toml (UPGRADE=--upgrade)
 	$(COMPILE) examples/shop/requirements.txt --all-extras --group dev --group xds-decoder --group docs --group packaging --output-file $(LOCK)
-	echo setuptools | $(COMPILE) - --constraint $(LOCK) --generate-hashes --output-file requirements/image.txt \
+	printf '%s\n' patchelf setuptools | $(COMPILE) - --constraint $(LOCK) --generate-hashes --output-file requirements/image.txt \
 		$(addprefix --extra=,consul etcd kubernetes nacos xds zookeeper)
 
 format: $(STAMP)  ## Format in place
