@@ -73,7 +73,7 @@ jobs:
       - run: make ${{ matrix.targets }}
 
   kubernetes:
-    runs-on: ubuntu-latest  # It has Docker, kind, kubectl and Helm.
+    runs-on: ubuntu-latest  # It has Docker, Go, kind, kubectl and Helm.
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
@@ -84,6 +84,7 @@ jobs:
         run: |
           sudo apt-get update && sudo apt-get install --yes etcd-server
           docker build -f deploy/Containerfile -t waypost:test .
+          python -m tests.support.go_image docker waypost:test go:test
           kind create cluster --kubeconfig "$RUNNER_TEMP/kubeconfig" --wait 5m
-          kind load docker-image waypost:test
-      - run: make test-kubernetes TEST_KUBECONFIG="$RUNNER_TEMP/kubeconfig" TEST_IMAGE=waypost:test
+          kind load docker-image waypost:test go:test
+      - run: make test-kubernetes TEST_KUBECONFIG="$RUNNER_TEMP/kubeconfig" TEST_IMAGE=waypost:test TEST_GO_IMAGE=go:test

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -12,12 +13,15 @@ import pytest
 
 from tests.support.clients.program import Program
 from tests.support.downloads import from_conda
+from tests.support.go_image import COMMAND, build_go_image
 from tests.support.paths import ROOT
 from tests.support.processes import WAYPOST
 from tests.support.waiting import poll_until
 
 DEPLOY = ROOT / "deploy"
 IMAGE = os.environ.get("WAYPOST_IMAGE", "")
+BASES = os.environ.get("TEST_BASE_IMAGES", "").split()
+CONFINED = "--read-only --read-only-tmpfs=false --cap-drop=all --passwd=false"
 
 pytestmark = [
     pytest.mark.prove,
@@ -115,3 +119,82 @@ def test_cluster_survives_one_failure_and_is_unhealthy_after_two(tmp_path: Path)
         podman(f"{client} register orders --port=80 --ttl=0")
         podman(f"stop {b}")
         poll_until(lambda: not is_healthy(c))
+
+
+@pytest.fixture(scope="module", params=["scratch", *BASES])
+def go_image(request: pytest.FixtureRequest) -> Iterator[str]:
+    """An image without Python, to which the guide's lines have added Waypost."""
+    tag = f"localhost/waypost-test-go:{os.getpid()}"
+    build_go_image("podman", IMAGE, tag, request.param)
+    yield tag
+    podman(f"untag {tag} {tag}")
+
+
+def test_standalone_command_resolves_names_and_uses_the_images_cas(
+    go_image: str, tmp_path: Path
+) -> None:
+    create = (
+        "openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.crt -subj /CN=orders "
+        "-addext subjectAltName=DNS:orders.waypost"
+    )
+    subprocess.run(create.split(), cwd=tmp_path, capture_output=True, check=True)
+    (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n")
+    for path in (tmp_path, *tmp_path.iterdir()):
+        path.chmod(0o755)
+    network = "--network=none --sysctl=net.ipv4.ip_unprivileged_port_start=53"
+    node = podman(f"run --detach {network} {IMAGE} serve --dns-port=53 --advertise=127.0.0.1:8300")
+    try:
+        wait_until_healthy(node)
+        podman(f"exec {node} waypost allow dns --resolve=orders")
+        orders, web = (podman(f"exec {node} waypost allow {name}") for name in ("orders", "web"))
+        start = f"run {CONFINED} --network=container:{node}"
+        podman(
+            f"{start} --detach --env={orders} --env=ORDERS_URL= --env=PORT=8000 "
+            f"--volume={tmp_path}:/tls --env=TLS_FILES=/tls/tls --entrypoint={COMMAND} {go_image} "
+            "run orders --version=1.0 --meta=scheme=https -- /server serve"
+        )
+        podman(f"exec {node} waypost ready orders --version=1.0")
+
+        # The containers share one address, so the DNS name of orders also leads to the node.
+        web = re.sub("@.*#", "@orders.service.waypost:8300#", web)
+        start += f" --rm --volume={tmp_path}/resolv.conf:/etc/resolv.conf --env={web}"
+        call = f"--env=ORDERS_URL=https://orders.waypost {go_image} /server call"
+        assert "certificate" in podman(f"{start} {call}")
+        trust = f"--volume={tmp_path}/tls.crt:/etc/ssl/certs/ca-certificates.crt"
+        assert podman(f"{start} {trust} {call}") == "200 1.0"
+    finally:
+        podman(f"rm --force --depend --volumes {node}")
+
+
+def test_standalone_command_ignores_and_keeps_the_programs_variables(
+    go_image: str, tmp_path: Path
+) -> None:
+    for name in ("libc.so.6", "libssl.so.3", "click.py"):
+        (tmp_path / name).touch()
+    tmp_path.chmod(0o755)
+    start = f"run --rm {CONFINED} --network=none --hostname=web --volume={tmp_path}:/other"
+    for name in ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH"):
+        start += f" --env={name}=/other"
+
+    alone = podman(f"{start} --entrypoint=/server {go_image} env").splitlines()
+    wrapped = podman(f"{start} {go_image} /server env").splitlines()
+
+    changed = {line.partition("=")[0] for line in set(alone) ^ set(wrapped)}
+    assert {name for name in changed if "WAYPOST" not in name} == {"ORDERS_URL", "PYTHONPATH"}
+
+
+def test_another_python_runs_under_the_standalone_command() -> None:
+    start = f"run --rm --network=none --entrypoint={COMMAND} {IMAGE} run -- /usr/local/bin/python3"
+    script = "import ssl, sys; print(sys.path, open('/proc/self/maps').read())"
+
+    loaded = run("podman", *start.split(), "-c", script)
+
+    assert "libssl" in loaded
+    assert "standalone" not in loaded
+
+
+def test_standalone_directory_has_the_licenses() -> None:
+    files = podman(f"run --rm --network=none --entrypoint=find {IMAGE} {Path(COMMAND).parent}")
+
+    for pattern in ("libc6/copyright", "LGPL-2.1", r"python3\.\d+/LICENSE", "uvloop-.*/LICENSE"):
+        assert re.search(pattern, files), pattern
