@@ -50,6 +50,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # The local proxy
     "system/cli/test_proxy.py": ("test_proxy_serves_the_first_and_the_last_call",),
     "system/proxy/test_calls.py": (),
+    "system/proxy/test_messages.py": (),
     # The README and the console
     "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged[linux]",),
     "system/console/test_login.py": ("test_viewer_sees_every_view_behind_a_proxy",),

@@ -4,6 +4,7 @@ The proxy forwards only what llhttp has parsed, and writes the framing of each b
 instance therefore cannot disagree with the proxy about where a request ends.
 """
 
+import re
 from collections import deque
 from collections.abc import Container
 from http import HTTPStatus
@@ -30,6 +31,7 @@ _READ: Final = _REMOVED | {
 }  # fmt: skip
 _HTTP_UPGRADES: Final = (b"h2", b"http/", b"tls")
 """Offers to change HTTP itself. After such an upgrade, all requests would go to one instance."""
+_RAW_TARGET: Final = re.compile(rb"[A-Z]+ (/[!-~\x80-\xff]*) ")
 _NO_HTTP_2: Final = "This port does not serve HTTP/2. Use HTTP/1.1, or xDS for gRPC."
 
 
@@ -165,13 +167,16 @@ class RequestParser(_Parser, BaseRequestParser):
         self.requests = deque[Request]()
         self.unparsed: bytes | None = None
         """The input after an upgrade offer, or None if no offer waits for its response."""
-        self._has_failed = False
+        self._has_failed, self._raw_target = False, b""
 
     def parse(self, data: bytes) -> None:
         if self.unparsed is not None:
             self.unparsed += data
         elif not self._has_failed:
             self.unfinished_bytes += len(data)
+            if not (self.is_in_request or data.isascii()) and (line := _RAW_TARGET.match(data)):
+                # llhttp rejects a target that is not ASCII, which curl sends and Go accepts.
+                self._raw_target, data = line[1], data.replace(line[1], b"/", 1)
             try:
                 while again := self.feed(data):
                     data = again
@@ -194,12 +199,13 @@ class RequestParser(_Parser, BaseRequestParser):
         parser, fields = self._parser, self._fields
         version, method = parser.get_http_version(), self.unknown_method or parser.get_method()
         request = Request(self._lines, fields, parser.should_keep_alive())
-        request.method, request.target, request.is_http_10 = method, self._url, version != "1.1"
+        request.method, request.is_http_10 = method, version != "1.1"
+        request.target = self._raw_target or self._url
         if parser.should_upgrade():
             if not _may_upgrade(request):
                 return
             request.upgrade, self.unparsed = fields[b"upgrade"], b""
-        self._url = self.unknown_method = b""
+        self._url = self._raw_target = self.unknown_method = b""
         self._begin_body(request)
         self.requests.append(request)
         if b"transfer-encoding" in fields and (request.is_http_10 or not _is_chunked(fields)):

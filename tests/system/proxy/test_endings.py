@@ -10,10 +10,10 @@ import pytest
 
 from tests.support.replicas import certified
 from tests.support.waiting import poll_until
-from tests.system.proxy.test_messages import Service, service, stack  # noqa: F401
 from tests.system.proxy.wire import (
     CHUNKED,
     Peer,
+    Service,
     chunk,
     length,
     listen,

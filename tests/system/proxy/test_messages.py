@@ -2,9 +2,7 @@
 
 import gc
 import socket
-import sys
 import time
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from select import select
@@ -12,12 +10,13 @@ from select import select
 import pytest
 
 from tests.support.processes import pause_process, resume_process
-from tests.support.waiting import TIMEOUT_S
 from tests.system.proxy.wire import (
     CHUNKED,
+    SWITCH,
     UPGRADE,
     Message,
     Peer,
+    Service,
     chunk,
     length,
     listen,
@@ -27,69 +26,11 @@ from tests.system.proxy.wire import (
     response,
     static_registry,
 )
-from waypost import Balancer
-from waypost._proxy.server import Proxy
-from waypost._proxy.upstreams import open_fixed
 
 pytestmark = on_both_loops
 
 OK = response(b"200 OK", length(2)) + b"ok"
-SWITCH = response(b"101 Switching Protocols", *UPGRADE)
 LAST_CHUNK = chunk(b"")
-
-
-class Service:
-    """Instances behind a proxy that has an HTTP port and a TCP port."""
-
-    def __init__(self, stack: ExitStack, instances: int = 1, **settings: float) -> None:
-        self._stack = stack
-        self._listeners = [stack.enter_context(listen()) for _ in range(instances)]
-        self._upstreams = {each: open_fixed(f"{each}://orders:0") for each in ("http", "tcp")}
-        balancer = Balancer(static_registry(self._listeners), **settings)
-        proxy = stack.enter_context(Proxy(list(self._upstreams.values()), balancer))
-        for _ in range(2):  # The second call skips the wait for open requests.
-            stack.callback(proxy.stop)
-
-    def call(self, data: bytes, scheme: str = "http") -> Peer:
-        caller = self._stack.enter_context(Peer.to(self._upstreams[scheme].address))
-        caller.send(data)
-        return caller
-
-    def accept(self) -> Peer:
-        (listener,), _, _ = select(self._listeners, [], [], TIMEOUT_S)
-        return self._stack.enter_context(Peer(listener.accept()[0]))
-
-    def forward(self, data: bytes) -> tuple[Peer, Peer, Message]:
-        """Send a request. Return the caller, the instance and the request that has arrived."""
-        caller, instance = self.call(data), self.accept()
-        return caller, instance, instance.read_request()
-
-    def tunnel(self, kind: str) -> tuple[Peer, Peer]:
-        if kind == "tcp":
-            caller, instance = self.call(b"hello", "tcp"), self.accept()
-            assert instance.receive() == b"hello"
-        else:
-            caller, instance, _ = self.forward(request(b"GET /", *UPGRADE))
-            instance.send(SWITCH)
-            assert caller.read_response().get(b"upgrade") == b"echo"
-        return caller, instance
-
-
-@pytest.fixture
-def stack(
-    loop: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> Iterator[ExitStack]:
-    if loop == "asyncio":
-        monkeypatch.setitem(sys.modules, "uvloop", None)
-    with ExitStack() as stack:
-        yield stack
-    records = caplog.get_records("call") + caplog.records
-    assert not [each for each in records if each.exc_info or each.name == "asyncio"]
-
-
-@pytest.fixture
-def service(stack: ExitStack) -> Service:
-    return Service(stack)
 
 
 def names(message: Message) -> list[bytes]:
@@ -401,3 +342,9 @@ def test_calls_leave_no_reference_cycles(
     # The transports of the standard loop and the clients of earlier tests have their own cycles.
     kinds = [type(each) for each in gc.garbage]
     assert not {each for each in kinds if each.__module__.startswith("waypost._proxy")}
+
+
+def test_target_with_raw_utf_8_is_forwarded(service: Service) -> None:
+    """curl 7.88 does not encode a query."""
+    service.call(request(start := "GET /?q=café".encode()))
+    assert service.accept().receive().startswith(start + b" HTTP/1.1\r\n")

@@ -6,9 +6,10 @@ The sockets block, because asyncio's streams discard the data that precedes a re
 import socket
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from select import select
 from typing import Self
 
 import h11
@@ -18,7 +19,10 @@ import pytest
 from tests.support.processes import Cli
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import TIMEOUT_S
+from waypost import Balancer
 from waypost._protocol.host_port import split_host_port
+from waypost._proxy.server import Proxy
+from waypost._proxy.upstreams import open_fixed
 
 Headers = list[tuple[bytes, bytes]]
 
@@ -173,3 +177,43 @@ def proxy_process(
         finally:
             unexpected = [each for each in process.err.splitlines() if "Cannot forward" not in each]
             assert not unexpected, "\n".join(unexpected)
+
+
+SWITCH = response(b"101 Switching Protocols", *UPGRADE)
+
+
+class Service:
+    """Instances behind a proxy that has an HTTP port and a TCP port."""
+
+    def __init__(self, stack: ExitStack, instances: int = 1, **settings: float) -> None:
+        self._stack = stack
+        self._listeners = [stack.enter_context(listen()) for _ in range(instances)]
+        self._upstreams = {each: open_fixed(f"{each}://orders:0") for each in ("http", "tcp")}
+        balancer = Balancer(static_registry(self._listeners), **settings)
+        proxy = stack.enter_context(Proxy(list(self._upstreams.values()), balancer))
+        for _ in range(2):  # The second call skips the wait for open requests.
+            stack.callback(proxy.stop)
+
+    def call(self, data: bytes, scheme: str = "http") -> Peer:
+        caller = self._stack.enter_context(Peer.to(self._upstreams[scheme].address))
+        caller.send(data)
+        return caller
+
+    def accept(self) -> Peer:
+        (listener,), _, _ = select(self._listeners, [], [], TIMEOUT_S)
+        return self._stack.enter_context(Peer(listener.accept()[0]))
+
+    def forward(self, data: bytes) -> tuple[Peer, Peer, Message]:
+        """Send a request. Return the caller, the instance and the request that has arrived."""
+        caller, instance = self.call(data), self.accept()
+        return caller, instance, instance.read_request()
+
+    def tunnel(self, kind: str) -> tuple[Peer, Peer]:
+        if kind == "tcp":
+            caller, instance = self.call(b"hello", "tcp"), self.accept()
+            assert instance.receive() == b"hello"
+        else:
+            caller, instance, _ = self.forward(request(b"GET /", *UPGRADE))
+            instance.send(SWITCH)
+            assert caller.read_response().get(b"upgrade") == b"echo"
+        return caller, instance
