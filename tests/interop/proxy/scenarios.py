@@ -108,7 +108,7 @@ class Shop:
             assert set(results) <= {*MACHINES, *allowed}, (results, proxy)
             assert "Traceback" not in proxy.err, proxy
 
-    def expect_rejection(self, fault: str) -> None:
+    def expect_rejection(self, fault: str, status: str) -> None:
         """Roll out a faulty version, and wait until the calls have returned to the old one."""
         (self._hosts.directory / f"{NEW}.{fault}").touch()
         self.registry.run("rollout", "orders", "--to", "2", "--no-wait")
@@ -117,6 +117,7 @@ class Shop:
         verdict = Cli(self._hosts.directory).run(*ready, server=self.registry.admin)
         print(verdict.out, verdict.err)
         assert verdict.code == 5, verdict
+        assert f"The most frequent status was {status}." in verdict.out, verdict
         self.expect_calls_to(ONE, TWO)
 
     def _start_caller(self, name: str) -> Process:
@@ -182,20 +183,20 @@ def outage(hosts: Hosts) -> None:
 
 def faulty_canary(hosts: Hosts) -> None:
     shop = Shop(hosts)
-    shop.expect_rejection("fails")
+    shop.expect_rejection("fails", "500")
     shop.check_failures(f"GET 500 {NEW} ", f"POST 500 {NEW} tea")
 
 
 def hung_canary(hosts: Hosts) -> None:
     shop = Shop(hosts, SHORT_TIMEOUT_S)
-    shop.expect_rejection("hangs")
+    shop.expect_rejection("hangs", "timeout")
     shop.check_failures(*TIMEOUTS)
 
 
 def hung_replica(hosts: Hosts) -> None:
     shop = Shop(hosts, SHORT_TIMEOUT_S)
     (hosts.directory / f"{TWO}.hangs").touch()
-    ejection = re.compile(rf"orders-{TWO}-\w+ was ejected")
+    ejection = re.compile(rf"orders-{TWO}-\w+ was ejected because it failed")
     wait_for(
         lambda: all(ejection.search(proxy.err) for proxy in shop.proxies.values()),
         "every proxy has ejected the replica",
