@@ -225,7 +225,7 @@ class BalancedCall(ABC, Generic[_R]):
     def _explain(self, why: str) -> None:
         if self._report is not None:
             self._report.gave_up = why
-        if isinstance(self._result, Exception):
+        if isinstance(self._result, Exception) and self.route.service.is_ready:
             # The caller's own code does not show the limits that the service has set.
             values, names = self.settings.values, ("attempt_timeout", "deadline", "wait")
             limits = "".join(f" The setting {n} is {values[n]:g} s." for n in names if values[n])

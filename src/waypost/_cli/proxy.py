@@ -102,7 +102,13 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     async def wait_for_stop(server: "Proxy") -> None:
         signals.on_signals({*signals.STOP, *signals.HANGUP}, lambda _: server.stop())
         for each in upstreams:
-            print_event(announcement(each), "listening", address=each.address, service=each.host)
+            print_event(
+                announcement(each),
+                "listening",
+                address=each.address,
+                service=each.host,
+                scheme=each.scheme,
+            )
         notify_systemd("READY=1")
         await asyncio.wrap_future(server.ended)
 

@@ -8,6 +8,7 @@ from typing import Final
 from waypost._calls.open_websocket import OpenWebSocket
 from waypost._protocol.traffic import PATIENCE_S
 from waypost._proxy.connection import Connection
+from waypost._proxy.errors import bad_request
 from waypost._proxy.exchange import Exchange
 from waypost._proxy.hosts import Hosts
 from waypost._proxy.messages import RequestParser, Response
@@ -30,6 +31,12 @@ _LINGER_S: Final = 5.0
 
 Closing at once would reset the connection, and the caller could lose the response.
 """
+_SILENT_S: Final = 3.0
+"""How long a new connection may be silent before a warning. HTTP clients send a request at once."""
+_SILENT_CALLER: Final = (
+    "A caller has connected, but has sent no HTTP request. If it speaks another protocol, such as "
+    "MySQL, write the upstream with tcp://."
+)
 
 
 class CallerConnection(Connection):
@@ -48,10 +55,16 @@ class CallerConnection(Connection):
         super().connection_made(transport)
         local = transport.get_extra_info("sockname") or ("", 0)
         self._hosts = Hosts(self._port.upstream.host, local[:2], self._port.allowed_hosts)
+        if not self._port.has_had_input:  # Later, a silent connection is a spare one in a pool.
+            self._port.loop.call_later(_SILENT_S, self._warn_if_silent)
+
+    def _warn_if_silent(self) -> None:
+        if not (self._port.has_had_input or self._is_finished):
+            self._port.warn(bad_request(_SILENT_CALLER))
 
     def data_received(self, data: bytes) -> None:
         if not self._is_finished:
-            self._received_s = monotonic()
+            self._received_s, self._port.has_had_input = monotonic(), True
             self._parser.parse(data)
             self.advance()
 

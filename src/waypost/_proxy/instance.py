@@ -128,7 +128,7 @@ class InstanceConnection(Connection):
         if response is not None:
             self._release_if_done(request, response)
         # If the whole response has just arrived, the call forwards it when it resumes.
-        if self._borrower is not None or not is_awaited:
+        if borrower.instance is not None or not is_awaited:
             borrower.caller.advance()
 
     def _release_if_done(self, request: Request, response: Response) -> None:

@@ -51,7 +51,7 @@ class LocalPort:
         self.loop = asyncio.get_running_loop()
         self.pools = InstancePools(ConnectionPool)
         self.connections = set[Connection]()
-        self.is_stopping = False
+        self.is_stopping = self.has_had_input = False
         self._log_limit = LogLimit(1, _LOG_EVERY_S)
 
     def known_route(self, mark: Mark | None) -> Route | None:

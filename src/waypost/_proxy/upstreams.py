@@ -96,7 +96,7 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
         problem = "has no URL or HOST:PORT under .waypost" if value else "is not set"
         raise Invalid(
             f"The variable ${name} {problem}. Set it to a URL such as http://orders.waypost, or "
-            f"point the program to {LOOPBACK} and a fixed port, as in --upstream tcp://redis:6379.",
+            f"choose a port on {LOOPBACK}, as in --upstream orders:9000 or tcp://redis:6379.",
             field="upstream",
         )
     return value, upstreams

@@ -115,3 +115,10 @@ def test_tls_response_reaches_a_slow_caller(
             time.sleep(0.005)
 
     assert (received, message.is_complete) == (size, is_closed_properly)
+
+
+def test_caller_that_waits_for_a_greeting_causes_a_hint(
+    service: Service, caplog: pytest.LogCaptureFixture
+) -> None:
+    service.call(b"")
+    poll_until(lambda: "tcp://" in caplog.text, "the log has the hint")

@@ -230,8 +230,10 @@ def _start_caller(command: Sequence[str], env: dict[str, str], sockets: _Sockets
     """Start a program that is not registered."""
     start = _start(command, env, sockets)
 
+    from waypost._cli.client_log import log_events
     from waypost._cli.run.child import follow_unregistered
 
+    log_events()
     return follow_unregistered(start)
 
 
