@@ -73,7 +73,8 @@ class CallerConnection(Connection):
             return
         parser = self._parser
         if (exchange := self._exchange) is not None:
-            exchange.advance()
+            if exchange.instance is not None or not exchange.has_responded:
+                exchange.advance()
             if exchange.has_responded and not self._continue_after(exchange):
                 return
         if self._exchange is None and parser.requests and not self.is_full:
@@ -104,11 +105,11 @@ class CallerConnection(Connection):
             if self.has_eof or (
                 request.is_complete and not (request.keeps_alive or parser.requests)
             ):
-                self.transport.close()
+                self.close()
             else:
                 self.write_eof()
                 self.set_reading(True)
-                self._set_timer(_LINGER_S, self.transport.close)
+                self._set_timer(_LINGER_S, self.close)
         return not self._is_finished
 
     def _switch_protocols(self, exchange: Exchange, response: Response) -> None:
@@ -132,8 +133,8 @@ class CallerConnection(Connection):
     def eof_received(self) -> bool:
         self.has_eof = True
         if (exchange := self._exchange) is None:
-            return False
-        if exchange.request.is_complete and monotonic() - self._received_s < _HALF_CLOSE_S:
+            self.close()
+        elif exchange.request.is_complete and monotonic() - self._received_s < _HALF_CLOSE_S:
             exchange.request.is_last = True
             self._set_timer(_HALF_CLOSED_S_MAX, self._give_up)
             self.advance()
@@ -171,4 +172,4 @@ class CallerConnection(Connection):
 
     def close_if_idle(self) -> None:
         if self._exchange is None and not self._parser.is_in_request:
-            self.transport.close()
+            self.close()

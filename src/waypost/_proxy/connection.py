@@ -21,17 +21,32 @@ _KEEPALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 9}
 _NO_LINGER: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
 
 
+class Connections(set["Connection"]):
+    """The open connections of one local port."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.with_postponed: list[Connection] = []
+
+    def write_postponed(self) -> None:
+        connections, self.with_postponed = self.with_postponed, []
+        for each in connections:
+            each.write()
+
+
 class Connection(asyncio.Protocol, ABC):
     """A connection that reads only while its input can be forwarded."""
 
     transport: asyncio.Transport
 
-    def __init__(self, open_connections: set["Connection"]) -> None:
+    def __init__(self, open_connections: Connections) -> None:
         self.open_connections = open_connections
         self.is_full = False
         """Whether the peer reads more slowly than the proxy writes."""
         self.is_reading = True
         self.has_eof = False
+        self.loop = asyncio.get_running_loop()
+        self._postponed = b""
 
     @abstractmethod
     def advance(self) -> None:
@@ -57,19 +72,32 @@ class Connection(asyncio.Protocol, ABC):
     def resume_writing(self) -> None:
         self.is_full = False
         # A transport does not expect to be closed while it calls this method.
-        asyncio.get_running_loop().call_soon(self.advance)
+        self.loop.call_soon(self.advance)
 
     def set_reading(self, is_reading: bool) -> None:
         if is_reading != self.is_reading and not (self.has_eof or self.transport.is_closing()):
             self.is_reading = is_reading
             (self.transport.resume_reading if is_reading else self.transport.pause_reading)()
 
-    def write(self, data: bytes) -> None:
+    def write_soon(self, data: bytes) -> None:
+        """Write in the next iteration of the event loop, together with the other connections.
+
+        Under load, that saves a tenth of the CPU time. It would only delay a single call.
+        """
+        self._postponed += data
+        if not (waiting := self.open_connections.with_postponed):
+            self.loop.call_soon(self.open_connections.write_postponed)
+        waiting.append(self)
+
+    def write(self, data: bytes = b"") -> None:
+        if self._postponed:
+            data, self._postponed = self._postponed + data, b""
         if data and not self.transport.is_closing():
             self.transport.write(data)
 
     def write_eof(self) -> None:
         """Close the sending side, except with TLS, which has no half-close before version 1.3."""
+        self.write()
         if not self.transport.is_closing() and self.transport.can_write_eof():
             with suppress(OSError):  # The peer has reset the connection.
                 self.transport.write_eof()
@@ -78,6 +106,10 @@ class Connection(asyncio.Protocol, ABC):
         """Close the connection so that the peer sees an error instead of a normal end."""
         if self in self.open_connections:
             self.set_option(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+        self.close()
+
+    def close(self) -> None:
+        self.write()
         if not self.transport.is_closing():
             self.transport.close()
 

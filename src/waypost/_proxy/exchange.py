@@ -33,7 +33,7 @@ class Exchange:
         self.open_body: OpenBody | None = None
         self.has_responded = False
         """Whether all of the response has been written."""
-        self.keeps_alive = self._is_chunked = self._has_slow_caller = False
+        self.is_proxy_busy = self.keeps_alive = self._is_chunked = self._has_slow_caller = False
         self._task: asyncio.Task[None] | None = port.loop.create_task(self._run(hosts))
 
     async def _run(self, hosts: Hosts) -> None:
@@ -44,6 +44,7 @@ class Exchange:
             host = hosts.admit(request)
             mark = self._mark() if port.lane or b"baggage" in request.fields else None
             call = HttpCall(port, port.known_route(mark) or await port.route(mark), self, host)
+            self.is_proxy_busy = call.route.service.in_flight > 0
             response = await call.run()
             self.open_body = call.open_body
             if b"location" in response.fields:
@@ -111,7 +112,11 @@ class Exchange:
     def _download(self, response: Response, head: bytes = b"") -> None:
         data = b"".join(response.body)
         response.body.clear()
-        self.caller.write(head + (response.in_chunks(data) if self._is_chunked else data))
+        data = head + (response.in_chunks(data) if self._is_chunked else data)
+        if response.is_complete and self.is_proxy_busy:
+            self.caller.write_soon(data)
+        else:
+            self.caller.write(data)
         self.has_responded = response.is_complete
         if (body := self.open_body) is not None:
             # A slow caller can prolong a response, or make the instance give up on it.
@@ -150,7 +155,7 @@ class Exchange:
         """Close the caller's connection, so that an incomplete response cannot look complete."""
         self.cancel()
         if self.response is None or self.response.has_known_end or self._is_chunked:
-            self.caller.transport.close()
+            self.caller.close()
         else:
             self.caller.reset()
 

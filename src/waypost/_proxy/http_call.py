@@ -32,7 +32,8 @@ class HttpCall(ProxyCall[Response]):
         self._request = request = exchange.request
         self.needs_tls = port.needs_tls
         # Unlike ``int``, ``float`` accepts any number of leading zeros.
-        can_resend = float(request.fields.get(b"content-length", 0)) <= BUFFER_BYTES
+        length = request.fields.get(b"content-length")
+        can_resend = length is None or float(length) <= BUFFER_BYTES
         super().__init__(port.router, route, request.method.decode(), can_resend, inf)
 
     def headers(self) -> HeaderItems:

@@ -13,7 +13,7 @@ from waypost._calls.instance_pools import UNUSED_S
 from waypost._calls.reuse import is_too_old, reuse_of
 from waypost._protocol.call_target import TARGET_HEADER, target_of
 from waypost._protocol.destinations import Destination
-from waypost._proxy.connection import BUFFER_BYTES, Connection
+from waypost._proxy.connection import BUFFER_BYTES, Connection, Connections
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.messages import Request, Response, ResponseParser
 from waypost.model import Instance
@@ -25,6 +25,7 @@ class Borrower(Protocol):
     request: Request
     instance: "InstanceConnection | None"
     caller: Connection
+    is_proxy_busy: bool
 
     def forward_interim(self, response: Response) -> None: ...
 
@@ -55,12 +56,12 @@ class ConnectionPool:
                     raise
             if is_safe and not is_closing():
                 return connection
-            connection.transport.close()
+            connection.close()
         return None
 
     def close(self) -> None:
         while self.idle:
-            self.idle.popitem()[0].transport.close()
+            self.idle.popitem()[0].close()
 
 
 class InstanceConnection(Connection):
@@ -68,9 +69,9 @@ class InstanceConnection(Connection):
 
     _waiter: asyncio.Future[Response]
 
-    def __init__(self, open_connections: set[Connection], pool: ConnectionPool) -> None:
+    def __init__(self, open_connections: Connections, pool: ConnectionPool) -> None:
         super().__init__(open_connections)
-        self._pool, self._parser, self._loop = pool, ResponseParser(), asyncio.get_running_loop()
+        self._pool, self._parser = pool, ResponseParser()
         self._borrower: Borrower | None = None
         self._sent_parts = 0
         self._is_sent = False
@@ -81,7 +82,7 @@ class InstanceConnection(Connection):
     def send(self, head: bytes, borrower: Borrower) -> asyncio.Future[Response]:
         """Start a request. The result is the response, as soon as its head has arrived."""
         self._borrower, borrower.instance = borrower, self
-        self._waiter = self._loop.create_future()
+        self._waiter = self.loop.create_future()
         self._sent_parts, self._is_sent = 0, False
         self._parser.is_for_head = borrower.request.method == b"HEAD"
         self.upload(head)
@@ -94,14 +95,19 @@ class InstanceConnection(Connection):
         assert self._borrower is not None
         request = self._borrower.request
         if not self._is_sent:
-            data = b"".join(request.body[self._sent_parts :])
-            if request.size > BUFFER_BYTES:
-                request.body.clear()
-            self._sent_parts, self._is_sent = len(request.body), request.is_complete
+            data, self._is_sent = b"", request.is_complete
+            if request.body:
+                data = b"".join(request.body[self._sent_parts :])
+                if request.size > BUFFER_BYTES:
+                    request.body.clear()
+                self._sent_parts = len(request.body)
             if b"transfer-encoding" in request.fields:
                 data = request.in_chunks(data)
             if head or data:
-                self.write(head + data)
+                if self._is_sent and self._borrower.is_proxy_busy:
+                    self.write_soon(head + data)
+                else:
+                    self.write(head + data)
                 self.sent_s = monotonic()
         if request.is_last:
             self.write_eof()
@@ -142,8 +148,8 @@ class InstanceConnection(Connection):
             or request.method in (b"GET", b"HEAD")
             or self.transport.get_write_buffer_size()
         )
-        if may_be_unread or request.is_last or not response.keeps_alive:
-            self.transport.close()
+        if may_be_unread or self._postponed or request.is_last or not response.keeps_alive:
+            self.close()
             return
         self.chunked_type = None if response.has_known_end else response.content_type
         self._pool.idle[self] = None

@@ -136,7 +136,7 @@ class _Parser:
             fields[key] = fields[key] + b"," + value if key in fields else value
             if key in _REMOVED:
                 return
-        self._lines.append(name + b": " + value)
+        self._lines.append(b": ".join((name, value)))
 
     def on_body(self, data: bytes) -> None:
         self.unfinished_bytes = 0

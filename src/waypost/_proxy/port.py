@@ -21,7 +21,7 @@ from waypost._client.tls_transport import TlsTransport
 from waypost._log_limit import LogLimit
 from waypost._protocol.destinations import Destination
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost._proxy.connection import Connection
+from waypost._proxy.connection import Connection, Connections
 from waypost._proxy.errors import ProxyError, connect_error
 from waypost._proxy.instance import ConnectionPool
 from waypost._proxy.upstreams import Upstream
@@ -50,7 +50,7 @@ class LocalPort:
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
         self.loop = asyncio.get_running_loop()
         self.pools = InstancePools(ConnectionPool)
-        self.connections = set[Connection]()
+        self.connections = Connections()
         self.is_stopping = self.has_had_input = False
         self._log_limit = LogLimit(1, _LOG_EVERY_S)
 

@@ -12,7 +12,7 @@ from waypost._calls.route import Route
 from waypost._client.lanes import mark_of
 from waypost._protocol.destinations import tcp_destination_of
 from waypost._protocol.statuses import RESET
-from waypost._proxy.connection import Connection
+from waypost._proxy.connection import Connection, Connections
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.port import LocalPort, ProxyCall
 
@@ -20,7 +20,7 @@ from waypost._proxy.port import LocalPort, ProxyCall
 class TunnelEnd(Connection):
     """A connection whose input waits for its ``Tunnel``."""
 
-    def __init__(self, open_connections: set[Connection]) -> None:
+    def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections)
         self.tunnel: Tunnel | None = None
         self.input = b""
@@ -88,10 +88,10 @@ class Tunnel:
             if source.is_broken:
                 sink.reset()
             elif source.is_lost:
-                sink.transport.close()
+                sink.close()
             elif source.has_eof:
                 can_stay = not sink.has_eof and sink.transport.can_write_eof()
-                (sink.write_eof if can_stay else sink.transport.close)()
+                (sink.write_eof if can_stay else sink.close)()
 
     def _note_outcome(self) -> None:
         caller, instance, websocket = self._caller, self._instance, self._websocket
