@@ -82,7 +82,7 @@ class Connection(asyncio.Protocol, ABC):
     def write_soon(self, data: bytes) -> None:
         """Write in the next iteration of the event loop, together with the other connections.
 
-        Under load, that saves a tenth of the CPU time. It would only delay a single call.
+        Under load, that saves about 8% of the CPU time. It would only delay a single call.
         """
         self._postponed += data
         if not (waiting := self.open_connections.with_postponed):
