@@ -33,7 +33,9 @@ class Exchange:
         self.open_body: OpenBody | None = None
         self.has_responded = False
         """Whether all of the response has been written."""
-        self.is_proxy_busy = self.keeps_alive = self._is_chunked = self._has_slow_caller = False
+        self.is_proxy_busy = False
+        """Whether other calls were in flight when this one began. See ``write_soon``."""
+        self.keeps_alive = self._is_chunked = self._has_slow_caller = False
         self._task: asyncio.Task[None] | None = port.loop.create_task(self._run(hosts))
 
     async def _run(self, hosts: Hosts) -> None:
