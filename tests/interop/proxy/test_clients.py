@@ -143,12 +143,12 @@ def test_websockets_connects_to_every_instance(programs: Programs) -> None:
 def test_redis_py_moves_to_the_server_that_replaces_its_own(programs: Programs) -> None:
     redis = installed("redis-server", "redis-server"), "--bind", "127.0.0.1", "--requirepass", "pw"
     old, new = free_ports(2)
-    server = programs.serve("redis", old, "--", *redis, "--port", str(old))
+    server = programs.serve("redis", old, "--", *redis, "--save", "", "--port", str(old))
     client = programs.call("redis://:pw@redis.waypost/3", sys.executable, "-c", REDIS_CLIENT)
     client.write_line("")
     assert client.read_line() == f"{old} 3"
 
-    programs.serve("redis", new, "--", *redis, "--port", str(new))
+    programs.serve("redis", new, "--", *redis, "--save", "", "--port", str(new))
     server.stop()
 
     client.write_line("")

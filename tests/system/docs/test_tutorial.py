@@ -32,13 +32,13 @@ waypost run orders --version 1 -- python -m http.server 8000 --bind 127.0.0.1 &
 waypost ready orders --version 1
 """
 REDIS = """
-waypost run redis --version 1 -- redis-server --port 6400 --bind 127.0.0.1 &
+waypost run redis --version 1 -- redis-server --save "" --port 6400 --bind 127.0.0.1 &
 waypost ready redis --version 1
 """
 REDIS_PRIMARY = """
 export REDIS_PASSWORD=tea
 waypost run redis --version 2 --tag primary -- \
-    redis-server --port 6401 --bind 127.0.0.1 --requirepass tea &
+    redis-server --save "" --port 6401 --bind 127.0.0.1 --requirepass tea &
 waypost ready redis --version 2
 cat > worker <<END
 #!/usr/bin/env python
