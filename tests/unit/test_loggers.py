@@ -10,6 +10,7 @@ PACKAGE = ROOT / "src" / "waypost"
 LOGGERS = {
     "_client/": "waypost.client",
     "simple.py": "waypost.client",
+    "_proxy/": "waypost.client",
     "_calls/": "waypost.integrations",
     "_serving/": "waypost.integrations",
     "integrations/": "waypost.integrations",
