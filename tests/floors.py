@@ -44,6 +44,7 @@ TEST_TOOLS = (
     "opentelemetry-sdk",
     "gevent",
     "h2",
+    "psutil",
     "starlette",
     "websockets",
     "xds-protos==1.58.0",  # Newer versions would upgrade grpcio and protobuf.
@@ -69,7 +70,7 @@ class Stage(NamedTuple):
 STAGES = (
     Stage(
         extras=(
-            *("server", "consul", "etcd", "nacos", "xds", "zookeeper"),
+            *("proxy", "server", "consul", "etcd", "nacos", "xds", "zookeeper"),
             *("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3"),
         ),
         tests=(
@@ -78,6 +79,7 @@ STAGES = (
             "tests/system/cli/test_messages.py",
             "tests/system/cli/test_resolve.py",
             "tests/system/integrations",
+            "tests/system/proxy",
             "tests/unit/integrations",
             "tests/unit/protocol",
             "tests/unit/server/api/consul/test_filters.py",

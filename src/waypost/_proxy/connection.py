@@ -58,7 +58,8 @@ class Connection(asyncio.Protocol, ABC):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.open_connections.discard(self)
-        if exc is not None and self.transport.can_write_eof():  # The connection has no TLS.
+        # ``os.read`` can read neither TLS, which has no half-close, nor a socket of Windows.
+        if exc is not None and self.transport.can_write_eof() and os.name == "posix":
             # A server that rejects an upload responds and resets the connection. If a write notices
             # the reset first, the transport does not read that response.
             with suppress(OSError):

@@ -331,6 +331,17 @@ def test_registered_program_ends_with_its_wrapper(machine: Machine, ending: str)
     poll_until(lambda: not accepts(port), "the program has exited")
 
 
+def test_program_calls_through_the_proxy(machine: Machine) -> None:
+    host, port = split_host_port(machine.serve().wait_for_event("ready")["http"])
+    machine.waypost("register", "api", "--host", host, "--port", str(port), "--ttl", "0").finish()
+    machine.env["URL"] = "http://api.waypost/readyz"
+    call = "import os, urllib.request; print(urllib.request.urlopen(os.environ['URL']).status)"
+
+    program = machine.waypost("run", "--upstream", "URL", "--", sys.executable, "-c", call)
+
+    assert program.finish().strip() == "200"
+
+
 @pytest.mark.parametrize("name", [(), ("web",)])
 def test_run_exits_with_the_code_of_its_program(machine: Machine, name: tuple[str, ...]) -> None:
     machine.serve()
