@@ -93,7 +93,7 @@ def requests() -> None:
         meter.take()
         meter.count_successes()
         for each in tally.take_reports("provider", "", 0):
-            reported.extend(row.counts.requests for row in each.services[meter.service])
+            reported.extend(row.counts.requests for rows in each.services.values() for row in rows)
 
     race(serve, times, report)
     counts = meter.open, meter.streams, meter.completed + meter.failed, sum(reported)
