@@ -1,7 +1,6 @@
 """A caller's HTTP connection, whose requests are forwarded one after another."""
 
 import asyncio
-from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
@@ -56,7 +55,7 @@ class CallerConnection(Connection):
         local = transport.get_extra_info("sockname") or ("", 0)
         self._hosts = Hosts(self._port.upstream.host, local[:2], self._port.allowed_hosts)
         if not self._port.has_had_input:  # Later, a silent connection is a spare one in a pool.
-            self._port.loop.call_later(_SILENT_S, self._warn_if_silent)
+            self.loop.call_later(_SILENT_S, self._warn_if_silent)
 
     def _warn_if_silent(self) -> None:
         if not (self._port.has_had_input or self._is_finished):
@@ -109,7 +108,7 @@ class CallerConnection(Connection):
             else:
                 self.write_eof()
                 self.set_reading(True)
-                self._set_timer(_LINGER_S, self.close)
+                self._timer = self.loop.call_later(_LINGER_S, self.close)
         return not self._is_finished
 
     def _switch_protocols(self, exchange: Exchange, response: Response) -> None:
@@ -136,7 +135,7 @@ class CallerConnection(Connection):
             self.close()
         elif exchange.request.is_complete and monotonic() - self._received_s < _HALF_CLOSE_S:
             exchange.request.is_last = True
-            self._set_timer(_HALF_CLOSED_S_MAX, self._give_up)
+            self._timer = self.loop.call_later(_HALF_CLOSED_S_MAX, self._give_up)
             self.advance()
         else:
             exchange.break_off()
@@ -145,9 +144,6 @@ class CallerConnection(Connection):
     def _give_up(self) -> None:
         if self.awaits_response:
             self.transport.abort()
-
-    def _set_timer(self, seconds: float, action: Callable[[], None]) -> None:
-        self._timer = self._port.loop.call_later(seconds, action)
 
     def connection_lost(self, exc: Exception | None) -> None:
         exchange, self._exchange, self._is_finished = self._exchange, None, True

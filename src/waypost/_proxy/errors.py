@@ -8,6 +8,7 @@ from typing import Final
 from waypost._balance import Outcome
 from waypost._protocol.destinations import Destination
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.os_errors import failure_reason
 
 _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
     "http_request_error": (400, "client_error"),
@@ -48,7 +49,8 @@ def bad_request(message: str) -> ProxyError:
 
 def connect_error(error: OSError, to: Destination) -> ProxyError:
     """Describe a connection to an instance that could not be opened."""
-    why = error.strerror or str(error) or "the connection was closed"
+    # The number of a TLS error is not one of the system's.
+    why = str(error) if isinstance(error, ssl.SSLError) else failure_reason(error) or "closed"
     fix = "Check that the instance runs, and that this machine can reach its address."
     if isinstance(error, ssl.SSLCertVerificationError):
         kind, why = "tls_certificate_error", error.verify_message.rstrip(".")
@@ -57,7 +59,7 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
             "set server_name for the service if the certificate has another name."
         )
     elif isinstance(error, ConnectionRefusedError):
-        kind, why = "connection_refused", "connection refused"
+        kind = "connection_refused"
     elif to.uses_tls and isinstance(error, ssl.SSLError | ConnectionError):
         kind, fix = "tls_protocol_error", "Check that the instance serves TLS on this port."
     elif isinstance(error, TimeoutError):

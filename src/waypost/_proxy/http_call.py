@@ -31,8 +31,8 @@ class HttpCall(ProxyCall[Response]):
         self.port, self._exchange, self._host = port, exchange, host
         self._request = request = exchange.request
         self.needs_tls = port.needs_tls
-        # Unlike ``int``, ``float`` accepts any number of leading zeros.
         length = request.fields.get(b"content-length")
+        # Unlike ``int``, ``float`` accepts any number of leading zeros.
         can_resend = length is None or float(length) <= BUFFER_BYTES
         super().__init__(port.router, route, request.method.decode(), can_resend, inf)
 

@@ -30,7 +30,7 @@ from waypost.errors import WaypostError
 log = SafeLogger("waypost.client")
 
 _LOG_EVERY_S: Final = 10.0
-"""The minimum time between two log lines for one type of error, so that calls cannot flood it."""
+"""The minimum time between warnings of one type, so that failing calls cannot flood the log."""
 _C = TypeVar("_C", bound=Connection)
 _R = TypeVar("_R")
 

@@ -120,7 +120,7 @@ class TcpCaller(TunnelEnd):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._task = self._port.loop.create_task(self._connect())
+        self._task = self.loop.create_task(self._connect())
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)

@@ -3,7 +3,6 @@
 ``waypost run`` uses this module before it starts the program, so it must not import the client.
 """
 
-import os
 import re
 import socket
 from collections.abc import Mapping
@@ -12,6 +11,7 @@ from typing import Final, NamedTuple
 
 from waypost._protocol.destinations import full_host_of
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.os_errors import failure_reason
 from waypost._protocol.service_hosts import parse_service_host
 from waypost.errors import Invalid
 from waypost.model import validate_service
@@ -135,8 +135,7 @@ def _listen(address: str, port: int) -> socket.socket:
     try:
         return socket.create_server((address, port), family=family, backlog=BACKLOG)
     except OSError as error:
-        number = error.errno or 0
-        why = os.strerror(number).lower() if number > 0 else "unknown address"
+        why = failure_reason(error)
         raise Invalid(
             f"Cannot listen on {join_host_port(address, port)} ({why}). Choose a free port on an "
             "address of this machine.",

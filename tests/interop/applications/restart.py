@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.namespaces import Network
-from tests.support.processes import WAYPOST, Cli, Process
+from tests.support.processes import WAYPOST, Process
 from tests.system.deployment.hosts import Hosts, poll, wait_for
 from tests.system.deployment.registries import RaftRegistry
 
@@ -83,16 +83,7 @@ class Application:
         return replica
 
     def _run(self, machine: str, login: str, *arguments: str) -> Process:
-        directory = self._hosts.directory
-        process = Cli(directory / machine).start(
-            *arguments,
-            command=[*self._hosts.network.at(machine), *WAYPOST, "run"],
-            server=login,
-            log=directory / f"{machine}.log",
-            cwd=directory,
-            own_group=True,
-        )
-        return self._hosts.enter_context(process)
+        return self._hosts.start(machine, login, *WAYPOST, "run", *arguments)
 
 
 def _wait_for_calls(caller: Process) -> int:

@@ -128,16 +128,7 @@ class Shop:
         return self._start(name, *run, *caller_command(name), **env)
 
     def _start(self, machine: str, *command: str, **env: str) -> Process:
-        directory = self._hosts.directory
-        process = Cli(directory / machine).start(
-            command=[*self._hosts.network.at(machine), *command],
-            server=self._logins[machine],
-            env=env,
-            log=directory / f"{machine}.log",
-            cwd=directory,
-            own_group=True,
-        )
-        return self._hosts.enter_context(process)
+        return self._hosts.start(machine, self._logins[machine], *command, **env)
 
 
 def deploys(hosts: Hosts) -> None:

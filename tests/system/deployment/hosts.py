@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from tests.support.namespaces import Network
-from tests.support.processes import Cli
+from tests.support.processes import Cli, Process
 from tests.system.deployment.plain_consumers import HTTP_PORT, request
 from tests.system.deployment.programs import Program
 
@@ -59,6 +59,18 @@ class Hosts(contextlib.ExitStack):
         self.programs.append(program)
         self.callback(program.kill)
         return program
+
+    def start(self, machine: str, login: str, *command: str, **env: str) -> Process:
+        """Start a command with ``login`` as its ``$WAYPOST``, and with the machine's own cache."""
+        process = Cli(self.directory / machine).start(
+            command=[*self.network.at(machine), *command],
+            server=login,
+            env=env,
+            log=self.directory / f"{machine}.log",
+            cwd=self.directory,
+            own_group=True,
+        )
+        return self.enter_context(process)
 
     def run(self, *arguments: str, server: str | None = None) -> str:
         """Run a ``waypost`` command at the gateway, and return its output."""
