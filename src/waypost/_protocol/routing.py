@@ -67,6 +67,10 @@ class Rollout(msgspec.Struct, frozen=True):
     """The witnesses whose reports have led to the verdict."""
     origin: str = ""
     """The host that started the rollout, which limits the addresses of its webhooks."""
+    may_skip: bool = False
+    """Whether an automatic canary has yet to become healthy. Only nodes use this field."""
+    is_failing: bool = False
+    """Whether the canary has failed most calls of a witness so far. Only nodes use this field."""
 
     @property
     def is_active(self) -> bool:
@@ -131,7 +135,9 @@ class RoutingRule(msgspec.Struct, frozen=True):
         if self.rollout is None:
             return rule
         plan = replace(self.rollout.plan, check_url="", notify_url="")
-        return rule.with_rollout(plan=plan, callers=None, origin="")
+        return rule.with_rollout(
+            plan=plan, callers=None, origin="", may_skip=False, is_failing=False
+        )
 
     def anonymous(self) -> Self:
         """Return the rule without the names and URLs that only operators may see."""

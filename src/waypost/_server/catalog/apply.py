@@ -126,6 +126,8 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
     if catalog.checks.timed_out:
         timeouts.review(catalog)
+    if catalog.routing_rules:
+        routing.review_canaries(catalog)
     if had_lanes or catalog.services.lanes:
         lanes.announce_changed_lanes(catalog)
     if catalog.crashes:

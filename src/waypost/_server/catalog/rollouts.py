@@ -48,7 +48,22 @@ def after_registration(
         rule = overtaken(rule, version, running, now_ms)
         return [rule, *after_registration(rule, version, running, declared, now_ms)]
     plan = declared.rollout or RolloutPlan()
-    return [begun(started(rule, version, plan, declared.origin, now_ms), running, now_ms)]
+    rule = started(rule, version, plan, declared.origin, now_ms).with_rollout(may_skip=True)
+    return [begun(rule, running, now_ms)]
+
+
+def after_first_health(rule: RoutingRule, now_ms: int, *, is_alone: bool) -> RoutingRule:
+    """Return the rule for an automatic canary that has its first healthy instance.
+
+    ``is_alone`` is True if no other version has a healthy or suspect instance. The service is then
+    down, so a canary would protect no caller and would only delay the fix.
+    """
+    rule = rule.with_rollout(may_skip=False)
+    assert rule.rollout is not None
+    if not is_alone or rule.rollout.state == "paused":
+        return rule
+    why = f"No other version had a working instance, so version {rule.canary} needed no canary."
+    return in_state(rule, "completed", why, now_ms, label="not measured")
 
 
 def accepting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
@@ -98,6 +113,8 @@ def overtaken(rule: RoutingRule, version: str, running: Running, now_ms: int) ->
         return in_state(rule, "canceled", why, now_ms)
     if rollout.state == "paused" or not running[rollout.version]:
         return in_state(rule, "rolled_back", f"{why} That canary was paused or unhealthy.", now_ms)
+    if rollout.is_failing:
+        return in_state(rule, "rolled_back", f"{why} That canary failed most calls.", now_ms)
     if rollout.plan.require_evidence:
         return in_state(rule, "rolled_back", f"{why} The plan requires evidence.", now_ms)
     return in_state(rule, "completed", why, now_ms, label="not measured")

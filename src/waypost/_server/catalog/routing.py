@@ -19,7 +19,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import ROUTING, Share
 from waypost._server.catalog.tables.routing import RuleChange
 from waypost.errors import Denied, Rejected
-from waypost.model import Instance, InstanceId, ServiceName, is_pickable
+from waypost.model import Instance, InstanceId, ServiceName, is_pickable, is_resolvable
 from waypost.model._names import command_argument
 
 RULES_MAX: Final = 4_096
@@ -109,6 +109,28 @@ def note_version(catalog: Catalog, instance: Instance) -> None:
         _store(catalog, service, each, Author())
 
 
+def review_canaries(catalog: Catalog) -> None:
+    """Judge the automatic canaries that the current log entry has made healthy for the first time.
+
+    Call this after ``timeouts.review``, which turns the timed-out checks beside them into failures.
+    """
+    rules = catalog.routing_rules
+    waiting = {
+        service: rollout.version
+        for service in catalog.applied.changed
+        if service in rules and (rollout := rules[service].active_rollout) and rollout.may_skip
+    }
+    # Only the changed instances are read, so that a large service is scanned just once.
+    for change in catalog.applied.entry.unpacked(waiting) if waiting else ():
+        service = change.record.instance.service
+        record = catalog.find(service, change.record.instance.id)
+        if record and is_pickable(record) and record.instance.version == waiting.get(service):
+            version, usable = waiting.pop(service), filter(is_resolvable, catalog.records(service))
+            is_alone = all(each.instance.version == version for each in usable)
+            rule = rollouts.after_first_health(rules[service], catalog.now_ms, is_alone=is_alone)
+            _store(catalog, service, rule, Author())
+
+
 def _running(catalog: Catalog, service: ServiceName, without: InstanceId = "") -> rollouts.Running:
     running = Counter[str]()
     for record in catalog.records(service):
@@ -129,7 +151,7 @@ def _store(catalog: Catalog, service: ServiceName, rule: RoutingRule | None, by:
     applied.rerouted.append(service)
     after = (rule or RoutingRule()).for_history()
     if by.is_node and replace(before, revision=after.revision) == after:
-        return  # Only the accepted versions or the callers have changed, which moves no calls.
+        return  # Only the bookkeeping has changed, which moves no calls.
     if after.rollout == before.rollout and not after.active_rollout:
         after = replace(after, rollout=None)  # The change is not about that earlier rollout.
     time_ms = applied.entry.wall_ms or catalog.now_ms

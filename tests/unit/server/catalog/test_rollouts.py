@@ -1,6 +1,7 @@
 """The catalog judges a version in the log entry that registers its first instance."""
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.routing import canary_rule
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
@@ -25,6 +26,7 @@ from waypost._server.catalog.rollouts import in_state
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost.model import Health
 
 AUTOMATIC = Apply("git", {"orders": DeclaredService(automatic=True, lanes=True)})
 
@@ -119,7 +121,7 @@ def test_new_version_beside_another_is_a_canary(old: dict[str, float]) -> None:
     feed.apply(up("3"), up("3", "another"))
 
     assert shares(feed) == old | {"3": 5}
-    assert feed.last.rerouted == ["orders"]
+    assert len(feed.catalog.rule_history.changes) == 1
 
 
 @pytest.mark.parametrize(("replicas", "canary"), [(1, None), (2, "2")])
@@ -137,6 +139,45 @@ def test_draining_version_is_no_baseline(feed: Feed) -> None:
     feed.apply(down("1"), Register(instance(version="1"), health="draining"), up("2"))
 
     assert rule_of(feed).accepts("2")
+
+
+@pytest.mark.parametrize(
+    ("at_start", "when_healthy", "verdict"),
+    [
+        ("critical", "critical", "accepted"),
+        ("passing", "critical", "accepted"),
+        ("critical", "passing", "canary"),
+    ],
+)
+def test_fix_needs_no_canary_if_the_service_is_down_when_it_becomes_healthy(
+    feed: Feed, at_start: Health, when_healthy: Health, verdict: str
+) -> None:
+    feed.apply(replace(up("1"), health=at_start), replace(up("2"), health="starting"))
+    feed.one(replace(up("1"), health=when_healthy))
+    feed = Feed(load(dump(feed.catalog)))
+    assert rule_of(feed).canary == "2"
+
+    feed.one(up("2"))
+
+    assert rule_of(feed).verdict_on("2") == verdict
+
+
+def test_later_outage_changes_no_verdict(feed: Feed) -> None:
+    feed.one(up("2"))
+    feed.apply(down("1"), down("2"))
+
+    feed.one(up("2"))
+
+    assert rule_of(feed).canary == "2"
+
+
+def test_paused_canary_stays_paused_while_the_service_is_down(feed: Feed) -> None:
+    feed.one(replace(up("2"), health="starting"))
+    write(feed, in_state(rule_of(feed), "paused", "", feed.now_ms))
+
+    feed.apply(down("1"), up("2"))
+
+    assert rule_of(feed).canary == "2"
 
 
 def test_only_a_successful_transaction_starts_a_canary(feed: Feed) -> None:
@@ -197,6 +238,7 @@ def test_running_version_is_never_new(feed: Feed) -> None:
     ("rule", "is_stopped", "end", "verdict"),
     [
         (canary_rule("2"), False, ("completed", "not measured"), "accepted"),
+        (canary_rule("2", is_failing=True), False, ("rolled_back", ""), "rejected"),
         (canary_rule("2"), True, ("canceled", ""), "canary"),
         (canary_rule("2", state="paused", has_failed=True), False, ("rolled_back", ""), "rejected"),
         (

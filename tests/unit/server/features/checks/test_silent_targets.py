@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from tests.support.routing import rejecting_rule
-from waypost._protocol.commands import OpenLockSession, PutCheck, SetRouting
+from waypost._protocol.commands import Apply, OpenLockSession, PutCheck, SetRouting
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.health_checks import Check
 from waypost._protocol.offers import serving
 from waypost._protocol.routing import RoutingRule
@@ -251,6 +252,20 @@ async def test_timeout_is_a_failure_only_beside_a_healthy_instance(targets: Targ
 
     await targets.registry.deregister("web", "2")
     assert targets.states() == ["timeout"]
+
+
+@pytest.mark.parametrize(("fault", "verdict"), [("hang", "accepted"), ("drop", "canary")])
+async def test_fix_needs_no_canary_beside_a_timeout_but_beside_a_suspect(
+    targets: Targets, fault: str, verdict: str
+) -> None:
+    await targets.registry.write([Apply("git", {"web": DeclaredService(automatic=True)})])
+    await targets.add("1", version="old")
+    await targets.fail(fault, "1")
+    assert targets.usable() == ["1"]
+
+    await targets.add("2", version="fix", checks=0)
+
+    assert targets.node.catalog.rule_of("web").verdict_on("fix") == verdict
 
 
 async def test_rejected_version_replaces_no_busy_instance(targets: Targets) -> None:
