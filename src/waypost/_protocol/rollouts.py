@@ -1,7 +1,8 @@
 """The requests that control a rollout, and the status that they return."""
 
 from collections.abc import Container
-from typing import Literal, Self
+from shlex import quote
+from typing import Final, Literal, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -10,8 +11,22 @@ from waypost._protocol.rollout_plan import RolloutPlan
 from waypost._protocol.routing import ACTIVE_STATES, RolloutLabel, RolloutState, Verdict
 from waypost._protocol.traffic import TrafficSource
 from waypost.model import ServiceName
+from waypost.model._names import command_argument
 
 RolloutAction = Literal["status", "start", "pause", "resume", "abort", "promote"]
+HOW_TO_REPORT: Final = (
+    "Start the callers with 'waypost run', and add --upstream unless they are Python programs. "
+    "For a gateway, use 'waypost proxy'."
+)
+"""The fix for a service whose callers do not report."""
+
+
+def after_rejection(service: ServiceName, version: str) -> str:
+    """Return the advice for a version that was rejected."""
+    return (
+        "Deploy another version, or try this one again with "
+        f"'waypost rollout {command_argument(service)} --to {quote(version)}'."
+    )
 
 
 def omitted_fields(given: Container[str]) -> tuple[str, ...]:

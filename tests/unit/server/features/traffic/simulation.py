@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from statistics import NormalDist
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -75,6 +76,14 @@ class Consumer:
     """Whether it began to call only after the rollout had started."""
     invents: Mapping[str, Counts] | None = None
     """The counts by version that it reports instead of making calls."""
+    route_slower: float = 1.0
+    route_errors: float = 0.0
+    route_not_found: float = 0.0
+    """The slowdown and the rates that its route adds on every version."""
+    reaches: Literal["shares", "old", "each"] = "shares"
+    """A Kubernetes Service reaches only the old version, and a probe calls each replica."""
+    only_at_s: int = 0
+    """The second of a job's single burst, or 0 for steady calls."""
 
 
 @dataclass
@@ -111,13 +120,16 @@ class Run:
     outage: Callable[[int], tuple[float, float]] = lambda _second: (0.0, 1.0)
     """The error rate and the slowdown that a shared dependency causes at a time."""
     second: int = 0
+    reported: int = 0
+    """The calls to the new version that consumers have reported."""
 
     def __post_init__(self) -> None:
         self.rng = random.Random(self.seed)
         self.replicas: list[Replica] = []
         self.launch(OLD, self.old.replicas, start_s=0)
         self.launch(NEW, self.new.replicas, start_s=0)
-        callers = tuple({tenant_of(c.identity) for c in self.consumers if not c.is_late})
+        known = (c for c in self.consumers if c.lost_reports < 1 and not c.is_late)
+        callers = tuple({tenant_of(c.identity) for c in known})
         rule = started(RoutingRule(), NEW, self.plan, "", 0)
         self.rule = begun(rule, {OLD: self.old.replicas}, 0).with_rollout(callers=callers)
         self.restart_node()
@@ -205,10 +217,14 @@ class Run:
         """Divide one second's calls among the replicas."""
         ready = {v: [r for r in self.of(v) if self.second >= r.ready_s] for v in (OLD, NEW)}
         shares, (shared_errors, _) = self.shares, self.outage(self.second)
+        probed = {version: 100.0 * len(each) for version, each in ready.items()}
+        reached = {"shares": shares, "old": {OLD: 100.0}, "each": probed}
         for consumer, pending in zip(self.consumers, self._pending, strict=False):
-            for version, share in shares.items() if not consumer.invents else ():
+            if consumer.invents or consumer.only_at_s not in (0, self.second):
+                continue
+            for version, share in reached[consumer.reaches].items():
                 behavior = self._behavior(version)
-                good = (1 - behavior.errors) * (1 - shared_errors)
+                good = (1 - behavior.errors) * (1 - shared_errors) * (1 - consumer.route_errors)
                 good *= behavior.fails_for != consumer.identity
                 targets = [r for r in ready[version] if r.zone == consumer.zone] or ready[version]
                 for replica in targets:
@@ -225,6 +241,7 @@ class Run:
                 rows = list(self._rows(consumer, pending))
                 if self.rng.random() >= consumer.lost_reports:
                     self.progress.add(consumer.identity, rows, consumer.source)
+                    self.reported += sum(row.counts.requests for row in rows if row.version == NEW)
         for replica in self.replicas:
             if phase == replica.phase and replica.served.requests:
                 row = InstanceCounts(replica.id, replica.version, replica.served)
@@ -241,8 +258,10 @@ class Run:
                 continue
             behavior = self._behavior(replica.version)
             errors = self._binomial(calls, expected.errors / expected.calls)
-            counts = Counts(calls, errors, self._latency(replica, calls - errors))
-            if missing := self._binomial(calls - errors, behavior.not_found):
+            counts = Counts(calls, errors, self._latency(replica, calls - errors, consumer))
+            if missing := self._binomial(
+                calls - errors, behavior.not_found + consumer.route_not_found
+            ):
                 counts.client_errors, counts.statuses = missing, {"404": missing}
             replica.calls += calls
             if behavior.has_hook:
@@ -254,9 +273,10 @@ class Run:
                 counts.latency = _delayed(counts.latency, CROSS_ZONE_S)
             yield InstanceCounts(replica.id, replica.version, counts)
 
-    def _latency(self, replica: Replica, calls: int) -> dict[int, int]:
+    def _latency(self, replica: Replica, calls: int, consumer: Consumer) -> dict[int, int]:
         behavior = self._behavior(replica.version)
         median_s = MEDIAN_S * replica.speed * behavior.slower * self.outage(self.second)[1]
+        median_s *= consumer.route_slower
         cold = min(calls, max(0, COLD_CALLS - replica.calls))
         tail = self._binomial(calls - cold, behavior.tail)
         tail += (cold_tail := self._binomial(cold, behavior.tail))

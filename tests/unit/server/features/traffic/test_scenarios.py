@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import islice
 
 import pytest
 
@@ -116,3 +117,54 @@ def test_broken_version_is_rejected_at_one_call_per_second(old_replicas: int, co
         return Run(new, Version(old_replicas, has_hook=has_hook), [consumer], seed=seed).outcome()
 
     assert Counter(map(outcome, range(count))) == {"rolled_back": count}
+
+
+PROBE = Consumer("probe", 0.5, lost_reports=1, route_slower=0.05, reaches="each")
+SERVICE = Consumer("ingress", 20, lost_reports=1, route_slower=0.05, reaches="old")
+UNEVEN: dict[str, Callable[[random.Random], list[Consumer]]] = {
+    "3 calls a minute": lambda _: [Consumer(calls_per_s=3 / 60)],
+    "6 calls a minute": lambda _: [Consumer(calls_per_s=6 / 60)],
+    "12 calls a minute": lambda _: [Consumer(calls_per_s=12 / 60)],
+    "one burst": lambda rng: [
+        Consumer(calls_per_s=rng.choice([12, 100, 1_000]), only_at_s=rng.randint(1, 155))
+    ],
+    "probes": lambda rng: [Consumer(calls_per_s=rng.choice([0.1, 1, 20])), PROBE],
+    "outside traffic": lambda rng: [
+        Consumer(calls_per_s=rng.choice([0.2, 4, 50]), route_not_found=0.2),
+        SERVICE,
+        PROBE,
+    ],
+    "outside traffic beside gRPC": lambda rng: [
+        Consumer(calls_per_s=rng.choice([0.2, 4, 50]), source="grpc", route_not_found=0.2),
+        SERVICE,
+    ],
+    "outside traffic beside a flaky route": lambda rng: [
+        Consumer(calls_per_s=rng.choice([1, 4]), route_errors=0.1),
+        SERVICE,
+    ],
+}
+
+
+def uneven(name: str, seed: int, fails_for: str = "") -> Run:
+    """Return a rolling update of one to three replicas, whose traffic is sparse or uneven."""
+    consumers = UNEVEN[name](random.Random(f"consumers {seed}"))
+    old = Version(replicas=1 + seed % 3, has_hook=len(consumers) > 1 or seed % 2 == 1)
+    return Run(replace(old, replicas=1, fails_for=fails_for), old, consumers, seed=seed)
+
+
+@pytest.mark.parametrize("count", [3, LONG])
+@pytest.mark.parametrize("name", UNEVEN)
+def test_identical_code_is_accepted_under_uneven_traffic(name: str, count: int) -> None:
+    states = Counter(uneven(name, seed).outcome() for seed in range(count))
+
+    print(states)
+    assert states["completed"] >= 0.99 * count
+
+
+@pytest.mark.parametrize("count", [4, LONG])
+@pytest.mark.parametrize("name", UNEVEN)
+def test_canary_that_fails_all_of_three_calls_is_never_accepted(name: str, count: int) -> None:
+    runs = (uneven(name, seed, fails_for="shop").until(600) for seed in range(10 * count))
+    called = islice((run for run in runs if run.reported >= 3), count)
+
+    assert Counter(run.rollout.state for run in called) == {"rolled_back": count}

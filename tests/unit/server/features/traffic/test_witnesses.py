@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.server.features.traffic.simulation import NEW, Consumer, Run, Version
+from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
 from tests.unit.server.features.traffic.test_comparison import FAST, fixed, quick
 from tests.unit.server.features.traffic.test_progress import (
     FAILING,
@@ -15,7 +15,7 @@ from tests.unit.server.features.traffic.test_progress import (
     two_steps,
 )
 from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.traffic import Counts
+from waypost._protocol.traffic import Counts, InstanceCounts
 from waypost._server.features.traffic.rollouts.witnesses import IDENTITIES_MAX, PROVIDERS
 
 ACCUSER = fixed(Counts(10**6, 10**6), quick(10**8), "liar")
@@ -39,7 +39,8 @@ def test_successes_of_one_caller_do_not_hide_the_failures_of_another() -> None:
 
 
 def test_doubt_neither_rejects_nor_passes_a_version() -> None:
-    run = Run(Version(), consumers=[SHOP, ACCUSER], plan=SHORT).until(5)
+    doubter = fixed(Counts(100, 40), quick(1_000), "web")
+    run = Run(Version(), consumers=[SHOP, doubter], plan=SHORT).until(5)
     run.consumers = [SHOP]
 
     assert (run.outcome(), run.rollout.label) == ("completed", "not measured")
@@ -83,11 +84,10 @@ def test_invented_calls_pass_no_version(version: Version, is_late: bool) -> None
 @pytest.mark.parametrize(
     ("identity", "version", "plan"),
     [
-        ("guest", HOOKED, SHORT),
         ("deployer", Version(), SHORT),
         ("job@ci", Version(), RolloutPlan(steps=(50, 100), witnesses=("@ci",))),
     ],
-    ids=["confirmed", "operator", "named"],
+    ids=["operator", "named"],
 )
 def test_good_calls_of_a_late_caller_count_for_a_reason(
     identity: str, version: Version, plan: RolloutPlan
@@ -134,3 +134,70 @@ def test_probes_do_not_hide_a_fault(new: Version) -> None:
     run = Run(replace(new, has_hook=True), HOOKED, [replace(SHOP, lost_reports=1), PROBES])
 
     assert run.until(120).shares[NEW] == 0
+
+
+def test_probes_alone_pass_no_version() -> None:
+    run = Run(consumers=[replace(PROBES, is_late=True)])
+
+    assert (run.outcome(), run.rollout.label) == ("completed", "not measured")
+
+
+def after_reports(*reports: tuple[str, Counts, Counts]) -> Run:
+    """Return a run in which each witness has reported once on the new and the old version."""
+    run = Run(consumers=[Consumer(name, 0) for name, _, _ in reports], plan=SHORT).until(1)
+    for name, new, old in reports:
+        rows = [InstanceCounts("", NEW, new), InstanceCounts("", OLD, old)]
+        run.progress.add(name, rows, "provider" if name == PROVIDERS else "python")
+    return run
+
+
+@pytest.mark.parametrize("witness", ["shop", PROVIDERS])
+@pytest.mark.parametrize(
+    ("new", "old", "state"),
+    [
+        (Counts(3, 2), quick(1), "rolled_back"),
+        (Counts(3, 3), Counts(), "rolled_back"),
+        (Counts(21, 21), Counts(20, 9), "rolled_back"),
+        (Counts(2, 2), quick(9), "completed"),
+        (Counts(4, 2), quick(9), "completed"),
+        (Counts(3, 3), Counts(3, 2), "completed"),
+    ],
+)
+def test_most_of_three_calls_reject_a_version_unless_the_old_one_fails_too(
+    witness: str, new: Counts, old: Counts, state: str
+) -> None:
+    assert after_reports((witness, new, old)).outcome() == state
+
+
+def test_failures_of_short_jobs_add_up_beside_a_busy_caller() -> None:
+    jobs = [(f"job{number}@ci", Counts(1, 1), quick(1)) for number in range(3)]
+    run = after_reports(*jobs, ("shop", quick(100), quick(100)))
+
+    assert (run.until(5).rollout.is_failing, run.outcome()) == (True, "rolled_back")
+    assert "failed 3 of 3 calls, against 0 of 3" in run.rollout.why
+
+
+def test_route_that_fails_on_both_versions_is_no_fault_beside_outside_traffic() -> None:
+    broken = Counts(5, 5)
+    run = after_reports(("shop", broken, broken), (PROVIDERS, broken, Counts(500, 5)))
+
+    assert run.outcome() == "completed"
+
+
+def test_outage_of_both_versions_in_the_last_step_is_no_fault() -> None:
+    run = Run(Version(), outage=lambda second: (float(second > 110), 1.0))
+
+    assert run.outcome() == "completed"
+
+
+@pytest.mark.parametrize(
+    ("consumer", "words"),
+    [
+        (Consumer(lost_reports=1), "No caller reports"),
+        (Consumer(calls_per_s=0), "too few calls"),
+        (Consumer(calls_per_s=0.5), "too few calls"),
+        (Consumer(is_late=True), "before the canary began"),
+    ],
+)
+def test_verdict_says_why_a_version_was_not_measured(consumer: Consumer, words: str) -> None:
+    assert words in Run(HOOKED, HOOKED, [consumer], SHORT).until(60).rollout.why

@@ -7,6 +7,7 @@ node. ``external_checks`` and ``notifications`` call the webhooks. The rest perf
 - ``fleet`` follows the instances.
 - ``witnesses`` combines the reports of the callers and the providers.
 - ``comparison`` compares the versions for one reporter, with the statistics in ``evidence``.
+- ``failures`` finds a broken version in too few calls for those statistics.
 
 Every node collects evidence in memory, but only the coordinator writes a decision. That write and
 an operator's are both conditional on the rule's revision, so neither can undo the other.

@@ -26,6 +26,7 @@ from waypost._server.features.traffic.rollouts.evidence import (
     cold_strength_of,
     strength_of,
 )
+from waypost._server.features.traffic.rollouts.failures import Failures
 
 ERROR_FACTOR: Final = 1.25
 """The factor by which the new version's rate of any kind of error may exceed the old version's."""
@@ -46,10 +47,6 @@ _PATHS_MAX: Final = 16
 """The number of paths that are compared separately, which covers four zones at both ends."""
 _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
-_BROKEN_SHARE: Final = 0.5
-"""The share of failed calls from which a version is faulty even without a comparison."""
-_UNCOMPARED_ERRORS_MIN: Final = 10
-"""The number of errors that matter even without old calls. Fewer can be one reset connection."""
 
 Signal = Literal[
     "errors", "overdue", "no_route", "client_errors", "latency", "tail", "wide_tail", "cold"
@@ -115,6 +112,7 @@ class Comparison:
         """The factor by which the pending calls may understate the new version's current share."""
         self.compared_in = 0
         """The latest report interval in which calls were compared."""
+        self.failures = Failures()
         self.good = 0
         """The successful calls to the new version that were compared."""
         self.near = self.distant = self.warm = 0
@@ -124,21 +122,12 @@ class Comparison:
         """Add the calls of one report."""
         for is_new, path, warmth, counts in samples:
             (self._new if is_new else self._old).add(counts)
+            self.failures.add(counts, is_new=is_new)
             if is_new and warmth == "ignored":
                 self._new.overdue -= counts.overdue
             elif timings := self._timings(path, is_new):
                 pending = timings.warm if warmth == "warm" else timings.cold
                 (pending if is_new else timings.old).add(counts)
-
-    @property
-    def has_uncompared_errors(self) -> bool:
-        """Whether most new calls fail, and no old calls show whether the new version is the cause.
-
-        For example, affinity can send all calls of a consumer to the new version.
-        """
-        new, usual = self._new, self._usual
-        rate_min = max(_BROKEN_SHARE, ERROR_FACTOR * usual.errors / max(usual.requests, 1))
-        return new.errors >= max(_UNCOMPARED_ERRORS_MIN, rate_min * new.requests)
 
     def _timings(self, path: Path, is_new: bool) -> _Timings | None:
         if path not in self._paths and len(self._paths) >= _PATHS_MAX:
@@ -155,8 +144,8 @@ class Comparison:
     def compare(self, interval: int, odds_min: float = 0) -> bool:
         """Turn the pending calls into evidence. Return False unless both versions have some.
 
-        ``odds_min`` is the ratio of new to old calls since a rise of the share that the pending
-        calls may span. An outage after the rise hits the versions in that ratio.
+        ``odds_min`` is the ratio of new to old calls that the canary's share stands for. Pass it
+        if the pending calls may include old ones that were not divided in that ratio.
         """
         new, old = self._new, self._old
         if not ((new.requests or new.overdue) and old.requests):
@@ -169,6 +158,7 @@ class Comparison:
         self._usual.add(old)
         self._skew = max(1, odds_min * old.requests / max(new.requests, 1))
         self.good += new.requests - new.errors
+        self.failures.compare(new, old)
         self._compare_errors(new, old)
         repaired = _repaired(_refused(new), new.requests, _refused(old), old.requests)
         self._compare_hangs(new, old, repaired)
@@ -226,7 +216,8 @@ class Comparison:
                 slow_old + repaired * old_count,
                 self._skew * warm_count / old_count,
             )
-        if cold_count and repaired <= _REPAIRED_MAX:
+        # A mean cannot be corrected for the calls that have skipped the canary.
+        if cold_count and repaired <= _REPAIRED_MAX and self._skew <= ERROR_FACTOR:
             mean = sum(bucket * count for bucket, count in old.latency.items()) / old_count
             mean_s = upper_bound_s(mean)
             # The limits for cold instances already include the default slowdown.

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.durations import format_duration
-from waypost._protocol.rollouts import RolloutStatus
+from waypost._protocol.rollouts import HOW_TO_REPORT, RolloutStatus
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
 from waypost._server.catalog.rollouts import in_state
@@ -68,6 +68,7 @@ class Progress:
         self._began_ms = self._decided_ms = now_ms
         self._fleet, self._sampler = Fleet(), Sampler(rule)
         self._witnesses = Witnesses(rollout.plan)
+        self._has_ignored_reports = False
         self._restarts = Restarts(lambda each: each == rollout.version), Restarts(rule.accepts)
         self._new, self._old = _Calls(), _Calls()
         self._healthy_ms = rollout.plan.end_of(rollout.step - 1) if rollout.step else 0
@@ -102,6 +103,7 @@ class Progress:
         """Add a report."""
         is_provider, rejected = source == "provider", self._rule.rejected
         if not (is_provider or self._is_witness(identity)):
+            self._has_ignored_reports = True
             return
         rows = [row for row in rows if row.version not in rejected and not row.is_marked]
         samples = self._sampler.take(rows, self._fleet, self._decided_ms, is_provider=is_provider)
@@ -147,6 +149,8 @@ class Progress:
             return ended
         if (limit := self._limit()) != rollout.limit:
             return rule.with_rollout(limit=limit)
+        if (is_failing := self._witnesses.failing() is not None) != rollout.is_failing:
+            return rule.with_rollout(is_failing=is_failing)
         if rollout.state == "paused" or self._hold_left_ms() or self._obstacle():
             return None
         if (step := rollout.step + 1) < len(plan.steps):
@@ -181,9 +185,11 @@ class Progress:
         if share > self._share > 0:
             self._rising_until_ms = now_ms + _HEARD_ALL_MS
         self._share = share
-        is_rising = now_ms <= self._rising_until_ms and share < 100
-        odds_min = share / (100 - share) if is_rising else 0
-        self._witnesses.update((now_ms - self._began_ms) / 1000, odds_min)
+        self._witnesses.update(
+            (now_ms - self._began_ms) / 1000,
+            share / (100 - share) if share < 100 else 0,
+            has_risen=now_ms <= self._rising_until_ms,
+        )
 
     def _count_old(self, counts: Mapping[str, int]) -> int:
         return sum(count for version, count in counts.items() if self._rule.accepts(version))
@@ -206,13 +212,20 @@ class Progress:
     def _missing_evidence(self) -> str:
         """Return the reason why the canary cannot be labeled "passed", or ""."""
         version, good = self.rollout.version, self._witnesses.good_calls
+        if not self._witnesses.has_callers:
+            if self._has_ignored_reports:
+                return (
+                    "No caller that reports is a witness of this rollout. A witness must be named "
+                    "in the plan or, by default, have called the service before the canary began."
+                )
+            if not self.rollout.callers:
+                return f"No caller reports its calls to this service. {HOW_TO_REPORT}"
         if good < CALLS_MIN:
-            calls = self._new.merged()
+            errors = self._new.merged().errors
             return (
-                f"Version {version} has had {calls.requests:,.0f} calls, of which "
-                f"{calls.errors:,.0f} failed. {good} successful ones were compared with calls to "
-                f"the old version, but {CALLS_MIN} are needed."
-            )
+                f"Version {version} has had too few calls. Callers compared {good} successful ones "
+                f"with the old version's, but {CALLS_MIN} are needed."
+            ) + (f" Note that {errors:,.0f} of its calls failed." if errors else "")
         if self._witnesses.has_doubt:
             return f"Version {version} may be worse, but it has had too few calls to tell."
         return ""
@@ -231,7 +244,7 @@ class Progress:
             return ""
         if plan.check_url and not self._is_checked:
             return f"Waiting for the external check to pass. {self._check_failure}".strip()
-        if step + 1 < len(plan.steps):
+        if step + 1 < len(plan.steps) or self.rollout.is_failing:
             return ""
         # The holds are too short for three crashes of a version that crashes once a minute.
         if self._excess_restarts() >= 1 / RESTARTS_MAX and self._healthy_ms < 2 * plan.end_of(step):
@@ -277,9 +290,9 @@ class Progress:
 
     def _after_holds(self) -> RoutingRule:
         rule, now_ms = self._rule, self._decided_ms
-        if failing := self._witnesses.failing_without_old_calls():
-            why = f"Version {self.rollout.version} fails most of the calls that cannot be compared."
-            return self._failed(why, failing)
+        if failing := self._witnesses.failing():
+            failures, names = failing
+            return self._failed(verdicts.describe_failures(self.rollout.version, failures), names)
         if not (missing := self._missing_evidence()):
             why, names = f"Every step passed. {self._coverage()}", self._witnesses.in_favor()
             return in_state(rule, "completed", why, now_ms, label="passed", decided_by=names)

@@ -11,6 +11,7 @@ from waypost._protocol.routing import RoutingRule
 from waypost._protocol.statuses import UNKNOWN
 from waypost._protocol.traffic import OVERDUE_S, upper_bound_s
 from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES, Signal
+from waypost._server.features.traffic.rollouts.failures import Failures
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
@@ -58,9 +59,17 @@ def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
     return f"Version {version} {why}{sources}"
 
 
+def describe_failures(version: str, failures: Failures) -> str:
+    """Return the reason for rejecting a version that has failed most calls of a witness."""
+    why = f"Version {version} failed {failures.errors:,} of {failures.calls:,} calls"
+    if not failures.old_calls:
+        return f"{why}, and the old version had no calls to compare with."
+    return f"{why}, against {failures.old_errors:,} of {failures.old_calls:,} for the old version."
+
+
 def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     """List the figures that were compared, and those that could not be seen."""
-    sources, comparisons = set(seen.sources), witnesses.comparisons
+    sources, comparisons = set(seen.sources), witnesses.latency_comparisons
     if not witnesses.has_compared_providers:
         sources.discard("provider")
     near, distant = sum(c.near for c in comparisons), sum(c.distant for c in comparisons)

@@ -3,9 +3,15 @@
 A *witness* is a tenant that calls the service, or all providers together. Each witness can prove a
 fault alone, and so can all callers together. One witness's successes never refute another's
 failures, because callers use different routes, and providers never see a refused connection.
+
+Providers also count requests that skip the canary, such as those of a Kubernetes Service, so the
+versions may serve different routes. If a caller reports durations, which all but gRPC's load
+reports do, the providers prove only server errors.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from math import log
 from typing import Final, NamedTuple
 
@@ -20,6 +26,7 @@ from waypost._server.features.traffic.rollouts.comparison import (
     suspected_signals,
 )
 from waypost._server.features.traffic.rollouts.evidence import DOUBT, PROOF
+from waypost._server.features.traffic.rollouts.failures import Failures
 from waypost._server.features.traffic.rollouts.fleet import COLD_CALLS
 from waypost._server.tenants import tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
@@ -55,6 +62,8 @@ class Witnesses:
         # one of them look worse in two intervals.
         self._providers = Comparison(plan, intervals_min=3)
         self._interval = 0
+        self.has_timing_callers = False
+        """Whether a caller has reported the duration of a call to either version."""
         self.finding: Finding | None = None
         """The proof of a fault, if there is one."""
 
@@ -63,6 +72,7 @@ class Witnesses:
         if name == PROVIDERS:
             self._providers.add(samples)
             return
+        self.has_timing_callers |= any(each.counts.latency for each in samples)
         tenant = tenant_of(name)
         if name not in self._callers and len(self._callers) >= IDENTITIES_MAX:
             name = tenant = _OTHERS if tenant == name else tenant
@@ -71,13 +81,19 @@ class Witnesses:
             self._tenants.setdefault(tenant, []).append(self._callers[name])
         self._callers[name].add(samples)
 
-    def update(self, elapsed_s: float, odds_min: float) -> None:
-        """Compare the calls that were added since the last update. See ``Comparison.compare``."""
+    def update(self, elapsed_s: float, odds: float, *, has_risen: bool) -> None:
+        """Compare the calls that were added since the last update.
+
+        ``odds`` is the ratio of the canary's share to the old version's. ``has_risen`` is True
+        while reports can include calls from before a rise of that share.
+        """
         interval, before = int(elapsed_s / REPORT_S), self._interval
         self._interval = interval
+        odds_min = odds if has_risen else 0
         changes = [each.compare(interval, odds_min) for each in self._callers.values()]
         if interval != before:  # Each provider reports once per interval.
-            changes.append(self._providers.compare(interval, odds_min))
+            # Requests that skip the canary must not make the old version's bad calls look rarer.
+            changes.append(self._providers.compare(interval, odds))
         if any(changes):
             self.finding = self._find(PROOF)
 
@@ -91,6 +107,16 @@ class Witnesses:
         return [self._providers, *self._callers.values()]
 
     @property
+    def has_callers(self) -> bool:
+        """Whether a caller has reported."""
+        return bool(self._callers)
+
+    @property
+    def latency_comparisons(self) -> list[Comparison]:
+        """The comparisons that judge the latency."""
+        return list(self._callers.values()) if self.has_timing_callers else [self._providers]
+
+    @property
     def has_compared_providers(self) -> bool:
         """Whether the providers of both versions have reported."""
         return self._providers.compared_in > 0
@@ -98,7 +124,7 @@ class Witnesses:
     @property
     def has_doubt(self) -> bool:
         """Whether the evidence points to a fault, even if it is not a proof."""
-        every = self.comparisons
+        every = self.latency_comparisons
         # A slow version looks like a cold one until enough calls have shown its final latency.
         is_cold = sum(each.warm for each in every) < COLD_CALLS
         is_slow = any(each.slowdown.factor > ERROR_FACTOR for each in every)
@@ -112,29 +138,39 @@ class Witnesses:
             if max([strength(signal, tenants), *each_alone]) >= threshold:
                 own = {name: strength(signal, [[each]]) for name, each in self._callers.items()}
                 return Finding(signal, _ranked(own) or self.in_favor())
-            if strength(signal, [[self._providers]]) >= threshold:
+            providers_judge = signal == "errors" or not self.has_timing_callers
+            if providers_judge and strength(signal, [[self._providers]]) >= threshold:
                 return Finding(signal, (PROVIDERS,))
         return None
 
-    def failing_without_old_calls(self) -> tuple[str, ...]:
-        """Return the witnesses for which ``Comparison.has_uncompared_errors`` is True."""
-        every = self._callers | {PROVIDERS: self._providers}
-        return _ranked({name: each.has_uncompared_errors for name, each in every.items()})
+    def failing(self) -> tuple[Failures, tuple[str, ...]] | None:
+        """Return the figures and the names of a witness whose calls to the canary mostly fail."""
+        by_name = {name: each.failures for name, each in self._callers.items()}
+        by_tenant = defaultdict[str, list[str]](list)
+        for name in by_name:
+            by_tenant[tenant_of(name)].append(name)
+        for names in [*([name] for name in by_name), *by_tenant.values(), list(by_name)]:
+            if (total := sum((by_name[name] for name in names), Failures())).is_fault:
+                return total, _ranked({name: by_name[name].errors for name in names})
+        # Among the requests that skip the canary, the providers cannot see that the callers' route
+        # fails on the old version too.
+        served, shared = self._providers.failures, sum(each.shared for each in by_name.values())
+        served = replace(served, concurrent=max(served.concurrent, shared))
+        return (served, (PROVIDERS,)) if served.is_fault else None
 
     @property
     def good_calls(self) -> int:
-        """The successful calls to the new version that were compared with calls to the old one.
+        """The callers' successful calls to the new version that were compared with old calls.
 
-        If the providers report, their count applies, so that a caller cannot invent good calls.
+        The providers' count may consist of health probes, so it is only an upper limit. It keeps a
+        caller from inventing good calls.
         """
-        if self.has_compared_providers and not self._plan.witnesses:
-            return self._providers.good
-        return sum(each.good for each in self._callers.values())
+        good = sum(each.good for each in self._callers.values())
+        return min(good, self._providers.good) if self.has_compared_providers else good
 
     def in_favor(self) -> tuple[str, ...]:
-        """Return the witnesses that have compared successful calls, the busiest first."""
-        every = {PROVIDERS: self._providers} | self._callers
-        return _ranked({name: each.good for name, each in every.items()})
+        """Return the callers that have compared successful calls, the busiest first."""
+        return _ranked({name: each.good for name, each in self._callers.items()})
 
 
 def _own_strength(signal: Signal, subjects: Sequence[Comparison]) -> float:

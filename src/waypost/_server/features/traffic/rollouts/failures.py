@@ -1,0 +1,57 @@
+"""Find a canary that fails most of its calls, even if they are too few for a statistical proof."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from waypost._protocol.traffic import Counts
+
+_CALLS_MIN: Final = 3
+"""The fewest calls that show a fault. One reset connection can fail a call and its retry."""
+
+
+@dataclass(slots=True)
+class Failures:
+    """The calls of one witness since the canary began."""
+
+    calls: int = 0
+    errors: int = 0
+    old_calls: int = 0
+    old_errors: int = 0
+    concurrent: int = 0
+    """The canary's errors in periods in which the old version failed most of its calls too."""
+
+    def __add__(self, other: "Failures") -> "Failures":
+        return Failures(
+            self.calls + other.calls,
+            self.errors + other.errors,
+            self.old_calls + other.old_calls,
+            self.old_errors + other.old_errors,
+            self.concurrent + other.concurrent,
+        )
+
+    def add(self, counts: Counts, *, is_new: bool) -> None:
+        if is_new:
+            self.calls += counts.requests
+            self.errors += counts.errors
+        else:
+            self.old_calls += counts.requests
+            self.old_errors += counts.errors
+
+    def compare(self, new: Counts, old: Counts) -> None:
+        """Take note of the calls of one period, which have already been added."""
+        # A canary gets most of its calls in the last step, and the old version does not. The totals
+        # alone would therefore blame the canary for an outage of both versions in that step.
+        if old.errors > old.requests / 2:
+            self.concurrent += new.errors
+
+    @property
+    def shared(self) -> int:
+        """The canary's errors that the old version's errors explain."""
+        if self.old_errors > self.old_calls / 2:
+            return self.errors
+        return self.concurrent if self.old_errors >= _CALLS_MIN else 0
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether the canary has failed most of its calls, and the old version has not."""
+        return self.calls >= _CALLS_MIN and self.errors - self.shared > self.calls / 2
