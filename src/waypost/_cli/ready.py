@@ -1,22 +1,22 @@
 """The ``waypost ready`` command, which gives the verdict on a version to scripts and probes."""
 
 import time
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import duration
+from waypost._cli.terminal import warn
 from waypost._client.lanes import name_in_lane
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
 from waypost._client.variables import VERSION_VARIABLE
-from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState, ReadyStatus
-from waypost._protocol.routing import state_text
-from waypost.errors import WaypostError
+from waypost._protocol.readiness import ReadyRequest, ReadyState, ReadyStatus
 from waypost.model._names import command_argument
 
 _EXIT_CODES: Final[dict[ReadyState, int]] = {
@@ -55,33 +55,36 @@ async def ready(
     The command needs --version or --instance, so that an old instance cannot make a deploy
     succeed. To wait for any instance, repeat 'waypost resolve NAME' until it succeeds.
 
+    If the version was accepted without being measured, a warning says why.
+
     \b
     Exit codes: 0 ready, 5 rejected. After the timeout: 1 not registered,
     2 not healthy, 3 no response from the registry, 6 still a canary.
     """
+    if not (version or instance):
+        raise click.UsageError(
+            "The command must know what to wait for. Add --version or --instance."
+        )
     request = ReadyRequest(name_in_lane(name), version, instance)
     ends_s, shown = time.monotonic() + timeout, ""
     async with aclosing(follow_readiness(core_of(registry), request)) as states:
         while True:
-            state, error = await anext(states)
+            status, error = await anext(states)
+            state = status.state
             is_late = time.monotonic() >= ends_s
             if error and (is_late or exits.exit_code_of(error) != exits.NO_RESPONSE):
                 raise error
             if state != shown:
-                await _show(registry, request, shown := state)
+                await _show(registry, request.service, status)
+                shown = state
             if is_late or state in ("ready", "rejected"):
                 return _EXIT_CODES[state]
 
 
-async def _show(registry: "waypost.Registry", request: ReadyRequest, state: ReadyState) -> None:
-    why = REASONS[state]
-    if state in ("canary", "rejected", "ready"):
-        with suppress(WaypostError):  # A pipeline's log should show the fault, or "not measured".
-            rollout = await registry.rollout(request.service)
-            if rollout.version == request.version:
-                result = state_text(rollout.state, rollout.label)
-                why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
-    if state in ("unhealthy", "canary", "rejected"):
-        service = await core_of(registry).full_name(request.service)
-        why += f" See 'waypost describe {command_argument(service)}'."
-    output.print_result(ReadyStatus(state, why), why)
+async def _show(registry: "waypost.Registry", name: str, status: ReadyStatus) -> None:
+    if status.state in ("unhealthy", "canary"):
+        service = command_argument(await core_of(registry).full_name(name))
+        status = replace(status, why=f"{status.why} See 'waypost describe {service}'.")
+    output.print_result(status, status.why)
+    if status.warning:
+        warn(status.warning)

@@ -18,7 +18,7 @@ from waypost._cli.terminal import warn
 from waypost._client.rollouts import follow
 from waypost._protocol.durations import format_duration
 from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutStatus, VersionFigures
+from waypost._protocol.rollouts import RolloutStatus, VersionFigures, after_rejection
 from waypost._protocol.routing import state_text
 from waypost._protocol.traffic import sources_text
 from waypost.errors import Denied, Invalid, Overloaded
@@ -310,6 +310,8 @@ def _reason(current: RolloutStatus) -> str:
     if current.state == "paused":
         service = command_argument(current.service)
         parts.append(f"To continue, run 'waypost rollout resume {service}'.")
+    if current.state in ("rolled_back", "aborted"):
+        parts.append(after_rejection(current.service, current.version))
     return " ".join(parts)
 
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from waypost._client.core import ClientCore
 from waypost._client.rollouts import POLL_S
-from waypost._protocol.readiness import ReadyRequest, ReadyState
+from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyStatus
 from waypost.errors import WaypostError
 
 _FIRST_POLL_S: Final = 0.05
@@ -15,16 +15,16 @@ _FIRST_POLL_S: Final = 0.05
 
 async def follow_readiness(
     core: ClientCore, request: ReadyRequest
-) -> AsyncGenerator[tuple[ReadyState, WaypostError | None], None]:
-    """Yield each response's state until "ready". A failure yields "unreachable" and its error."""
+) -> AsyncGenerator[tuple[ReadyStatus, WaypostError | None], None]:
+    """Yield each response until "ready". A failure yields "unreachable" and its error."""
     delay_s = _FIRST_POLL_S
     while True:
         try:
             status = await core.readiness(request)
         except WaypostError as error:
-            yield "unreachable", error
+            yield ReadyStatus("unreachable", REASONS["unreachable"]), error
         else:
-            yield status.state, None
+            yield status, None
             if status.state == "ready":
                 return
         await asyncio.sleep(delay_s)

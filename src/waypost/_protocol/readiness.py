@@ -19,7 +19,7 @@ REASONS: Final[dict[ReadyState, str]] = {
     "circular": "A health check of the instance requests a readiness URL, which waits for that "
     "check. Point the check at the application's own path, such as /health.",
     "canary": "The version is a canary, and waits for its verdict.",
-    "rejected": "The version was rejected. Deploy another version.",
+    "rejected": "The version was rejected.",
     "ready": "The instance has registered, and its version was accepted.",
     "unreachable": "The registry has not returned a verdict. See 'waypost status'.",
     "refused": "The registry refused to register this server. See the server's log.",
@@ -43,6 +43,8 @@ class ReadyStatus(msgspec.Struct, frozen=True):
     """The result. Only clients use "unreachable" and "refused"."""
     why: str
     """An explanation of the state for people."""
+    warning: str = ""
+    """The reason why an accepted version was not measured, or ""."""
 
 
 def is_readiness_url(url: str) -> bool:

@@ -168,12 +168,14 @@ def build_features(
         agents=AgentOperations(registry, checks),
         reachability=reachability,
         identities=identities,
-        configuration=ConfigurationOperations(registry, identities, issuers, webhooks),
+        configuration=ConfigurationOperations(
+            registry, identities, issuers, webhooks, controller.callers_of
+        ),
         logins=Logins(registry),
         workload_logins=WorkloadLogins(registry, issuers),
         former_owners=FormerOwners(node),
         routing=routing,
-        rollouts=RolloutOperations(node, routing, controller, traffic.store, webhooks),
+        rollouts=RolloutOperations(node, routing, controller, webhooks),
         traffic=traffic,
         addresses=addresses,
         attempts=AttemptReports(traffic, addresses),

@@ -296,12 +296,13 @@ class Lifecycle:
         while self.verdict != "ready":
             instance = registration.instance
             request = ReadyRequest(verbatim(instance.service), instance.version, instance.id)
-            async for state, error in follow_readiness(core, request):
+            async for status, error in follow_readiness(core, request):
+                state = status.state
                 if registration.instance.id != instance.id:  # It has got a secondary id.
                     break
                 # Kubernetes does not show the body of a failed probe. Checks start as failed.
                 if state not in (self.verdict, "ready", "unhealthy") and self._ending is None:
-                    log.announce(f"{instance.service} is not ready. {error or REASONS[state]}")
+                    log.announce(f"{instance.service} is not ready. {error or status.why}")
                 self.verdict = state
                 self._events.updated()
         await registration.ended()

@@ -65,6 +65,16 @@ def site(cli: Cli) -> Iterator[Site]:
         yield Site(cli, thread.server)
 
 
+@pytest.mark.parametrize("action", ["diff", "apply"])
+def test_required_evidence_without_a_reporting_caller_gets_a_warning(
+    site: Site, action: str
+) -> None:
+    strict = ORDERS.replace("automatic", "require_evidence")
+
+    assert not site.send(action, ORDERS).err
+    assert "require_evidence rejects every new version" in site.send(action, strict).err
+
+
 def test_diff_predicts_apply_and_a_second_run_writes_nothing(site: Site) -> None:
     writes = record_writes(site.server)
     site.apply(ORDERS)

@@ -18,9 +18,21 @@ def test_exit_code_gives_the_verdict(cli: Cli) -> None:
             assert waiting.read_json()["state"] == "canary"
             assert run("ready", "orders", "--timeout", "0").code == 6
             run("rollout", "abort", "orders")
+            assert "'waypost rollout /orders --to 2'" in waiting.read_json()["why"]
             assert waiting.wait().code == 5
         run("rollout", "promote", "orders")
         assert run("ready", "orders").code == 0
+
+
+def test_version_that_was_not_measured_gets_a_warning(cli: Cli) -> None:
+    with cli.serve() as node:
+        run = partial(cli.run, server=node.address)
+        run("register", "orders", "--port", "9", "--ttl", "0", "--id", "a", "--version", "2")
+        run("rollout", "orders", "--to", "2", "--steps", "50", "--hold", "0s")
+
+        result = run("ready", "orders", "--instance", "a")
+
+    assert (result.code, "not measured. No caller reports" in result.err) == (0, True), result
 
 
 def test_command_waits_through_an_outage(cli: Cli) -> None:

@@ -5,7 +5,7 @@ need the network, and writes nothing to the log if nothing would change.
 """
 
 import asyncio
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 
 from msgspec.structs import replace
@@ -27,6 +27,7 @@ from waypost._protocol.declarations import (
     key_text,
 )
 from waypost._protocol.identities import Grants
+from waypost._protocol.rollouts import HOW_TO_REPORT
 from waypost._server.catalog.declarations import (
     Applicant,
     applicant_of,
@@ -42,7 +43,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import error_of, unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import namespace_of
+from waypost.model import ServiceName, namespace_of
 
 
 class ConfigurationOperations:
@@ -54,7 +55,9 @@ class ConfigurationOperations:
         identities: IdentityOperations,
         issuers: TrustedIssuers,
         webhooks: Webhooks,
+        callers_of: Callable[[ServiceName], Sequence[str]],
     ) -> None:
+        self._callers_of = callers_of
         self._registry, self._node = registry, registry.node
         self._identities, self._issuers, self._webhooks = identities, issuers, webhooks
 
@@ -81,7 +84,7 @@ class ConfigurationOperations:
         command = await self._validated(request.configuration, applicant)
         if isinstance(changes := plan(self._node.catalog, command, applicant), Refused):
             raise error_of(changes)
-        result = self._result(changes)
+        result = replace(self._result(changes), warnings=self._evidence_warnings(command))
         writes = [change for change in changes if change.action in ("add", "change", "take")]
         if not is_review:
             command = await self._admit(command, writes, is_diff=request.action == "diff")
@@ -96,7 +99,7 @@ class ConfigurationOperations:
         unwrap((await self._registry.write_setting([command])).outcomes[0])
         if "trust" in kinds:
             await self._identities.purge_revoked()
-        return replace(result, warnings=await self._warnings(command, writes))
+        return replace(result, warnings=result.warnings + await self._warnings(command, writes))
 
     async def _validated(self, configuration: Apply, applicant: Applicant) -> Apply:
         validate_header(configuration)
@@ -148,6 +151,14 @@ class ConfigurationOperations:
                             await self._webhooks.validate(url, origin, field)
                             admitted.add(url)
         return replace(command, services=services)
+
+    def _evidence_warnings(self, command: Apply) -> list[str]:
+        return [
+            f"No caller of {name!r} has reported calls. Until one does, require_evidence rejects "
+            f"every new version. {HOW_TO_REPORT}"
+            for name, service in command.services.items()
+            if service.rollout and service.rollout.require_evidence and not self._callers_of(name)
+        ]
 
     async def _warnings(self, command: Apply, writes: list[EntryChange]) -> list[str]:
         rules = [command.trust[change.name] for change in writes if change.kind == "trust"]

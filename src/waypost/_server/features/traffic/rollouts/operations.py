@@ -11,13 +11,12 @@ from msgspec.structs import asdict, replace
 
 from waypost._protocol.commands import SetRouting
 from waypost._protocol.rollout_plan import validate_plan
-from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus
+from waypost._protocol.rollouts import HOW_TO_REPORT, RolloutList, RolloutRequest, RolloutStatus
 from waypost._protocol.routing import RoutingRule, validate_names, validate_rule
 from waypost._server.catalog.rollouts import Running, begun, in_state, overtaken, started
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
-from waypost._server.features.traffic.store import TrafficStore
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, origin_of, require
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively, in_slices
@@ -38,11 +37,10 @@ class RolloutOperations:
         node: Node,
         routing: RoutingOperations,
         controller: RolloutController,
-        store: TrafficStore,
         webhooks: Webhooks,
     ) -> None:
         self._node, self._routing = node, routing
-        self._controller, self._store, self._webhooks = controller, store, webhooks
+        self._controller, self._webhooks = controller, webhooks
 
     async def handle(self, request: RolloutRequest, client: str = "") -> RolloutStatus:
         """Perform an action, and return the status of the service's rollout afterward.
@@ -226,11 +224,9 @@ class RolloutOperations:
                 f"No calls from the witness {' or '.join(map(repr, silent))} were reported. "
                 "Check that each name is an identity or @RULE that calls the service."
             )
-        elif not self._store.is_reported(status.service):
+        elif not callers:
             warning = (
-                "No calls are being reported, so the version may not be measured. If the service "
-                "has calls, start its callers with 'waypost run --upstream', add the server hook, "
-                "or pass a gateway's log to 'waypost report'."
+                f"No caller has reported calls, so the version may not be measured. {HOW_TO_REPORT}"
             )
         return replace(status, warning=warning)
 

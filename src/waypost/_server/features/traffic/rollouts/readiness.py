@@ -13,6 +13,8 @@ from waypost._protocol.readiness import (
     ReadyStatus,
     is_readiness_url,
 )
+from waypost._protocol.rollouts import after_rejection
+from waypost._protocol.routing import RoutingRule, state_text
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.node import Node
@@ -36,12 +38,30 @@ async def readiness_of(node: Node, request: ReadyRequest) -> ReadyStatus:
             "The version and the instance are both empty. Name at least one.", field="version"
         )
     await node.barrier()  # A node that lags may have missed the start of a rollout.
-    state = await _state_of(node.catalog, service, request)
-    return ReadyStatus(state, REASONS[state])
+    rule = node.catalog.rule_of(service)
+    state, versions = await _state_of(node.catalog, service, rule, request)
+    return _explained(state, service, versions, rule)
 
 
-async def _state_of(catalog: Catalog, service: ServiceName, request: ReadyRequest) -> ReadyState:
-    rule = catalog.rule_of(service)
+def _explained(
+    state: ReadyState, service: ServiceName, versions: set[str], rule: RoutingRule
+) -> ReadyStatus:
+    why, warning = REASONS[state], ""
+    rollout = rule.rollout if rule.rollout and rule.rollout.version in versions else None
+    if rollout and state == "ready" and rollout.label == "not measured":
+        warning = f"Version {rollout.version} was accepted, but not measured. {rollout.why}"
+    elif rollout and state in ("canary", "rejected", "ready"):
+        result = state_text(rollout.state, rollout.label)
+        why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
+    if state == "rejected":
+        why += f" {after_rejection(service, min(versions.intersection(rule.rejected)))}"
+    return ReadyStatus(state, why, warning)
+
+
+async def _state_of(
+    catalog: Catalog, service: ServiceName, rule: RoutingRule, request: ReadyRequest
+) -> tuple[ReadyState, set[str]]:
+    """Return the state, and the versions that it is about."""
     # Every hook polls with its id, which must not need a scan of a large service.
     named = catalog.find(service, request.instance)
     versions, is_healthy, is_circular = set[str](), False, False
@@ -52,14 +72,15 @@ async def _state_of(catalog: Catalog, service: ServiceName, request: ReadyReques
             checks = catalog.checks.own((service, record.instance.id))
             is_circular |= any(is_readiness_url(each.check.target) for each in checks)
     # A version that was rejected for its crashes may have no instance left.
-    verdicts = set(map(rule.verdict_on, versions or [request.version]))
+    judged = versions or {request.version}
+    verdicts = set(map(rule.verdict_on, judged))
     if "rejected" in verdicts:
-        return "rejected"
+        return "rejected", judged
     if not versions:
-        return "unregistered"
+        return "unregistered", judged
     if not is_healthy:
-        return "circular" if is_circular else "unhealthy"
-    return "canary" if "canary" in verdicts else "ready"
+        return "circular" if is_circular else "unhealthy", judged
+    return "canary" if "canary" in verdicts else "ready", judged
 
 
 def _matches(record: Record, request: ReadyRequest) -> bool:
