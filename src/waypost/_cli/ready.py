@@ -82,7 +82,7 @@ async def ready(
 
 
 async def _show(registry: "waypost.Registry", name: str, status: ReadyStatus) -> None:
-    if status.state in ("unhealthy", "canary"):
+    if status.state in ("unhealthy", "canary", "rejected"):
         service = command_argument(await core_of(registry).full_name(name))
         status = replace(status, why=f"{status.why} See 'waypost describe {service}'.")
     output.print_result(status, status.why)

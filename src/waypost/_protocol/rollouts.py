@@ -15,8 +15,8 @@ from waypost.model._names import command_argument
 
 RolloutAction = Literal["status", "start", "pause", "resume", "abort", "promote"]
 HOW_TO_REPORT: Final = (
-    "Start the callers with 'waypost run', and add --upstream unless they are Python programs. "
-    "For a gateway, use 'waypost proxy'."
+    "Callers report if they use 'waypost run' (with --upstream, except for Python), "
+    "'waypost proxy' or 'waypost report'."
 )
 """The fix for a service whose callers do not report."""
 
@@ -24,7 +24,7 @@ HOW_TO_REPORT: Final = (
 def after_rejection(service: ServiceName, version: str) -> str:
     """Return the advice for a version that was rejected."""
     return (
-        "Deploy another version, or try this one again with "
+        "Deploy another version, or try this one again as an operator with "
         f"'waypost rollout {command_argument(service)} --to {quote(version)}'."
     )
 

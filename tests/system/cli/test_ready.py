@@ -32,7 +32,7 @@ def test_version_that_was_not_measured_gets_a_warning(cli: Cli) -> None:
 
         result = run("ready", "orders", "--instance", "a")
 
-    assert (result.code, "not measured. No caller reports" in result.err) == (0, True), result
+    assert (result.code, "not measured. No caller has reported" in result.err) == (0, True), result
 
 
 def test_command_waits_through_an_outage(cli: Cli) -> None:

@@ -358,7 +358,7 @@ async def test_hook_registers_reports_and_rejects_by_its_full_name(cluster: Clus
             headers = {"waypost-service": f"{target}@127.0.0.1:{port}"}
             async with http.get(f"http://127.0.0.1:{port}/", headers=headers) as response:
                 assert response.status == status, target
-    await wait_until(lambda: cluster.node.features.traffic.store.is_reported("dev/ratings"))
+    await wait_until(lambda: "dev/ratings" in cluster.node.features.traffic.store.services)
 
 
 async def test_consumer_reports_its_full_name(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -245,10 +245,6 @@ class TrafficStore:
         counts = Counts(count, count, statuses={NO_INSTANCE: count})
         self.add(reporter, name, [], {NO_VERSION: counts}, period)
 
-    def is_reported(self, name: ServiceName) -> bool:
-        """Return True if any source has reported calls to a service within the window or since."""
-        return name in self.services and not self._is_idle(self.services[name].total)
-
     def note_dropped(self, name: ServiceName, now_s: float) -> None:
         """Mark the figures of a service as partial, because a report was not stored."""
         self.dropped_at = floor(now_s / SLOT_S)

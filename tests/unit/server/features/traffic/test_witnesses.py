@@ -158,6 +158,7 @@ def after_reports(*reports: tuple[str, Counts, Counts]) -> Run:
         (Counts(3, 2), quick(1), "rolled_back"),
         (Counts(3, 3), Counts(), "rolled_back"),
         (Counts(21, 21), Counts(20, 9), "rolled_back"),
+        (Counts(21, 21), Counts(1, 1), "rolled_back"),
         (Counts(2, 2), quick(9), "completed"),
         (Counts(4, 2), quick(9), "completed"),
         (Counts(3, 3), Counts(3, 2), "completed"),
@@ -193,7 +194,7 @@ def test_outage_of_both_versions_in_the_last_step_is_no_fault() -> None:
 @pytest.mark.parametrize(
     ("consumer", "words"),
     [
-        (Consumer(lost_reports=1), "No caller reports"),
+        (Consumer(lost_reports=1), "No caller has reported"),
         (Consumer(calls_per_s=0), "too few calls"),
         (Consumer(calls_per_s=0.5), "too few calls"),
         (Consumer(is_late=True), "before the canary began"),

@@ -47,7 +47,7 @@ class Failures:
     @property
     def shared(self) -> int:
         """The canary's errors that the old version's errors explain."""
-        if self.old_errors > self.old_calls / 2:
+        if self.old_calls >= _CALLS_MIN and self.old_errors > self.old_calls / 2:
             return self.errors
         return self.concurrent if self.old_errors >= _CALLS_MIN else 0
 

@@ -219,13 +219,14 @@ class Progress:
                     "in the plan or, by default, have called the service before the canary began."
                 )
             if not self.rollout.callers:
-                return f"No caller reports its calls to this service. {HOW_TO_REPORT}"
+                return f"No caller has reported calls to this service. {HOW_TO_REPORT}"
         if good < CALLS_MIN:
-            errors = self._new.merged().errors
+            calls = self._new.merged()
             return (
-                f"Version {version} has had too few calls. Callers compared {good} successful ones "
-                f"with the old version's, but {CALLS_MIN} are needed."
-            ) + (f" Note that {errors:,.0f} of its calls failed." if errors else "")
+                f"There were too few calls to compare. Version {version} has had "
+                f"{calls.requests:,.0f}, of which {calls.errors:,.0f} failed. {good} successful "
+                f"calls of reporting callers could be compared, but {CALLS_MIN} are needed."
+            )
         if self._witnesses.has_doubt:
             return f"Version {version} may be worse, but it has had too few calls to tell."
         return ""

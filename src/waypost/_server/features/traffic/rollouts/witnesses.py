@@ -62,8 +62,8 @@ class Witnesses:
         # one of them look worse in two intervals.
         self._providers = Comparison(plan, intervals_min=3)
         self._interval = 0
-        self.has_timing_callers = False
-        """Whether a caller has reported the duration of a call to either version."""
+        self._has_timing_callers = False
+        """Whether a caller has reported the duration of a call to the canary."""
         self.finding: Finding | None = None
         """The proof of a fault, if there is one."""
 
@@ -72,7 +72,7 @@ class Witnesses:
         if name == PROVIDERS:
             self._providers.add(samples)
             return
-        self.has_timing_callers |= any(each.counts.latency for each in samples)
+        self._has_timing_callers |= any(each.is_new and each.counts.latency for each in samples)
         tenant = tenant_of(name)
         if name not in self._callers and len(self._callers) >= IDENTITIES_MAX:
             name = tenant = _OTHERS if tenant == name else tenant
@@ -114,7 +114,7 @@ class Witnesses:
     @property
     def latency_comparisons(self) -> list[Comparison]:
         """The comparisons that judge the latency."""
-        return list(self._callers.values()) if self.has_timing_callers else [self._providers]
+        return list(self._callers.values()) if self._has_timing_callers else [self._providers]
 
     @property
     def has_compared_providers(self) -> bool:
@@ -138,7 +138,7 @@ class Witnesses:
             if max([strength(signal, tenants), *each_alone]) >= threshold:
                 own = {name: strength(signal, [[each]]) for name, each in self._callers.items()}
                 return Finding(signal, _ranked(own) or self.in_favor())
-            providers_judge = signal == "errors" or not self.has_timing_callers
+            providers_judge = signal == "errors" or not self._has_timing_callers
             if providers_judge and strength(signal, [[self._providers]]) >= threshold:
                 return Finding(signal, (PROVIDERS,))
         return None
@@ -152,8 +152,8 @@ class Witnesses:
         for names in [*([name] for name in by_name), *by_tenant.values(), list(by_name)]:
             if (total := sum((by_name[name] for name in names), Failures())).is_fault:
                 return total, _ranked({name: by_name[name].errors for name in names})
-        # Among the requests that skip the canary, the providers cannot see that the callers' route
-        # fails on the old version too.
+        # A caller's route may fail on both versions. The providers cannot see that if most of the
+        # old version's requests are for other routes.
         served, shared = self._providers.failures, sum(each.shared for each in by_name.values())
         served = replace(served, concurrent=max(served.concurrent, shared))
         return (served, (PROVIDERS,)) if served.is_fault else None
