@@ -84,11 +84,10 @@ def faults_of(page: Page) -> list[str]:
         page.evaluate((cached([AXE], install) / "node_modules/axe-core/axe.min.js").read_text())
     return page.evaluate("""async () => {
         const isCut = (each) => each.getBoundingClientRect().right > innerWidth
-            || (each.matches("section, td, .tile, button")
+            || (each.matches("section, td, .tile, button, .notes .id")
                 && each.scrollWidth > each.clientWidth + 1);
-        // A graph scrolls, and a line of the overview ends with an ellipsis.
-        const mayBeCut = ".scroll *, .name, .name *, .notes, .notes *";
-        const cut = [...document.querySelectorAll(`body :not(${mayBeCut})`)].filter(isCut);
+        // A graph scrolls.
+        const cut = [...document.querySelectorAll("body :not(.scroll *)")].filter(isCut);
         const { violations } = await axe.run({ preload: false, resultTypes: ["violations"] });
         const serious = violations.filter((each) => ["serious", "critical"].includes(each.impact));
         return [

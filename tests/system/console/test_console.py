@@ -9,7 +9,7 @@ import httpx2
 from playwright.sync_api import Page, Route, expect
 
 import waypost
-from tests.support.browser import VIEWS, chromium, demo, faults_of
+from tests.support.browser import VIEWS, chromium, demo, faults_of, launched
 from tests.support.nodes import server_in_thread
 from tests.support.ports import free_port
 from tests.support.process_cluster import ClusterProcesses
@@ -169,7 +169,7 @@ def test_lists_are_dense_and_paged_and_only_faults_are_red(
 
         page.goto(url)
         expect(rows.first).to_contain_text(re.compile(r"s-59.*broken: .*refused"))
-        assert page.locator(".services").bounding_box()["height"] < 50 * 30
+        assert rows.last.bounding_box()["height"] < 30
         stopped = page.locator("tr", has_text="stopped").first
         expect(stopped.locator(".badge")).to_have_class("badge removed")
         expect(stopped.locator(".badge")).to_have_css("color", "rgb(84, 96, 114)")
@@ -213,6 +213,47 @@ def test_history_pages_back_after_a_late_response(waypost_registry: TemporaryReg
                 pass
             page.get_by_role("button", name="Newer").click()
             expect(early).to_have_count(0)
+
+
+def test_overview_begins_with_the_problems_and_cuts_no_note() -> None:
+    with (
+        server_in_thread() as node,
+        waypost.connect(node.server.native_address, cache_dir=None) as registry,
+        chromium() as page,
+    ):
+        for number in range(40):
+            registry.register(f"s-{number}", port=1, version="2026.12.24-5d8f7c9b64")
+        pod = "orders-deployment-5d8f7c9b64-x2x4z.production-8080"
+        registry.register("orders", id=pod, port=2, checks=[waypost.Check(tcp=":1")])
+
+        page.goto(f"http://{node.server.http_address}/")
+
+        expect(page.locator("td.notes").first).to_contain_text("refused")
+        problem = page.locator(".problems [data-kind=ServiceDown]")
+        expect(problem).to_be_visible()
+        for width in 1400, 700, 390:
+            page.set_viewport_size({"width": width, "height": 800})
+            assert faults_of(page) == [], width
+            expect(problem).to_be_in_viewport(ratio=1)
+
+
+def test_silent_node_is_not_shown_as_connected(waypost_registry: TemporaryRegistry) -> None:
+    url = f"http://{waypost_registry.http_address}/"
+    with launched() as browser:
+        page = browser.new_page()
+        page.goto(url)
+        header, writes = page.locator("header"), page.get_by_text("accepted", exact=True)
+        expect(writes).to_be_visible()
+
+        page.context.set_offline(True)
+        expect(page.locator("#alarm")).to_contain_text("not responding")
+        assert "Connected" not in header.inner_text()
+        assert not writes.is_visible()
+
+        page.context.set_offline(False)
+        expect(header).to_contain_text("Connected")
+        expect(page.locator("#alarm")).to_be_empty()
+        expect(writes).to_be_visible()
 
 
 def test_alarm_turns_red_when_the_majority_is_killed(tmp_path: Path) -> None:

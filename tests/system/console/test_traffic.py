@@ -184,7 +184,7 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
             expect(page.get_by_role("link", name="Open page")).to_have_count(1)
             expect(page.locator("#alarm")).to_be_empty()
             page.set_viewport_size({"width": 390, "height": 660})
-            expect(page.locator(".services tbody tr").last).to_be_in_viewport()
+            expect(page.locator(".problems p").last).to_be_in_viewport()
             assert faults_of(page) == []
             page.goto(f"{url}#/service?service=page")
             expect(page.locator("main")).to_contain_text(

@@ -35,7 +35,8 @@ let turn = 0;
 let timer = 0;
 
 function retrying(sinceMs) {
-  const since = sinceMs ? timeText(sinceMs) : "–";
+  if (!sinceMs) return t("Retrying automatically.", "页面会持续重试。");
+  const since = timeText(sinceMs);
   return t(`Showing data from ${since}. Retrying automatically.`, `以下内容停留在 ${since}，页面会持续重试。`);
 }
 
@@ -102,13 +103,14 @@ function drawFrame() {
   root.dataset.theme = isDark ? "dark" : "light";
   root.lang = t("en", "zh-CN");
   document.title = `${headline ?? (VIEWS.get(place().view) ?? overviewView).title()} · Waypost`;
+  main.classList.toggle("stale", Boolean(silence || staleView));
   update(alarm, headline && h("strong", headline), explanation);
   update(
     header,
     h("strong", "Waypost"),
     namespaceChoice(),
     h("nav", Object.entries(LISTED).map(entry)),
-    h("small.optional", overview && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
+    h("small.optional", !silence && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
     account(),
     button(t("中文", "English"), remember("waypostLanguage", t("zh", "en"))),
     button(

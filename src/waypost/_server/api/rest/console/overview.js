@@ -136,8 +136,7 @@ const laneCount = (count) => h("span.badge.lane", t(count > 1 ? `${count} lanes`
 
 function versionList(versions) {
   const counts = Object.entries(versions).sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
-  const text = counts.map(([name, count]) => (name || "–") + (counts.length > 1 ? ` (${count})` : "")).join(", ");
-  return h("span", { title: text }, text);
+  return counts.map(([name, count]) => (name || "–") + (counts.length > 1 ? ` (${count})` : "")).join(", ");
 }
 
 function causeNote(health) {
@@ -173,7 +172,6 @@ function instanceNote({ service, state, by_health }, failure) {
   const reason = failure && (failure.output || failure.why);
   return h(
     "span",
-    { title: reason },
     counts.sort().map(([state, count]) => badge(state, count)),
     failure && [instanceLink({ service, id: failure.id }), h("span.soft", reason && `: ${reason}`)],
   );
