@@ -64,7 +64,7 @@ GROUPS: Final = {
         "audit": "waypost._cli.audit:audit",
     },
     "Run the registry": {
-        "status": "waypost._cli.services:status",
+        "status": "waypost._cli.status:status",
         "cluster": "waypost._cli.cluster:cluster",
         "snapshot": "waypost._cli.snapshot:snapshot",
     },

@@ -1,17 +1,21 @@
-"""The lists of services, lanes and checks, and the command ``waypost status``."""
-
-from typing import cast
+"""The lists of services, lanes and checks."""
 
 import click
 import msgspec
 
 import waypost
-from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command, in_namespace, namespace_notes, shown_server
-from waypost._cli.terminal import echo, visible, warn
+from waypost._cli import output
+from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
+from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import ServiceHealth, ServiceState, state_of
-from waypost._protocol.wire import Inspect, ServiceSummary, SiteStatus
+from waypost._protocol.diagnostics import (
+    ServiceHealth,
+    ServiceState,
+    TrafficList,
+    TrafficSummary,
+    state_of,
+)
+from waypost._protocol.wire import Inspect, ServiceSummary
 from waypost.model import is_lane, split_lane
 
 
@@ -19,7 +23,10 @@ from waypost.model import is_lane, split_lane
 @click.option("--site", default="", metavar="NAME", help="List the services of another site.")
 @client_command("list the services")
 async def services(registry: "waypost.Registry", site: str) -> None:
-    """List the services that have instances or are declared, and their states.
+    """List the services that have instances or are declared, with their states and traffic.
+
+    The rate, the errors and the latency cover the attempts of the last 30 seconds. The latency
+    omits failed attempts. A dash means that the figure was not measured, so calls may be failing.
 
     Any other service that is down, because it has crashed or clients call it, causes a warning.
     """
@@ -33,6 +40,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         each.service: state_of(each.instances, each.pickable) for each in listed.services
     }
     states |= {each.service: each.state for each in expected}
+    traffic = {} if site else await _traffic(registry)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
     views = [
@@ -43,6 +51,8 @@ async def services(registry: "waypost.Registry", site: str) -> None:
             "revision": each.revision,
             "state": states[each.service],
             "min_instances": minimums.get(each.service),
+            "since_ms": each.since_ms,
+            "traffic": traffic.get(each.service),
         }
         for each in summaries
     ]
@@ -50,18 +60,17 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         (
             each.shown_service,
             output.state_text(states[each.service]),
-            str(each.instances),
-            str(each.pickable),
-            str(minimums.get(each.service, "-")),
-            output.time_text(each.since_ms) if each.since_ms else "-",
+            _usable_text(each, minimums.get(each.service, 0)),
+            *_traffic_cells(traffic.get(each.service)),
         )
         for each in summaries
     )
     notes = namespace_notes(registry)
     output.print_list(
         {"revision": listed.revision, "age_ms": age_ms, "source": listed.source, "services": views},
-        ("SERVICE", "STATE", "INSTANCES", "USABLE", "MINIMUM", "LAST CHANGE"),
+        ("SERVICE", "STATE", "USABLE", "REQ/S", "ERRORS", "P50", "P99"),
         rows,
+        *_traffic_notes(summaries, traffic, site),
         note,
         *notes,
         if_empty=" ".join((f"No services are registered yet ({note}).", *notes)),
@@ -75,6 +84,52 @@ async def _expected(registry: "waypost.Registry", *, of_lanes: bool) -> list[Ser
     body = await core_of(registry).inspect(Inspect("expected"))
     found = in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
     return [each for each in found if is_lane(each.service) == of_lanes]
+
+
+async def _traffic(registry: "waypost.Registry") -> dict[str, TrafficSummary]:
+    body = await core_of(registry).inspect(Inspect("traffic"))
+    return msgspec.json.decode(body, type=TrafficList).services
+
+
+def _usable_text(summary: ServiceSummary, minimum: int) -> str:
+    counts = f"{summary.pickable}/{summary.instances}"
+    return f"{counts}, needs {minimum}" if summary.pickable < minimum else counts
+
+
+def _traffic_cells(figures: TrafficSummary | None) -> tuple[str, str, str, str]:
+    if figures is None:
+        return "-", "-", "-", "-"
+    return (
+        _number_text(figures.rate),
+        f"{_number_text(figures.error_rate * 100)}%" if figures.requests else "-",
+        _latency_text(figures.p50_ms),
+        _latency_text(figures.p99_ms),
+    )
+
+
+def _number_text(number: float) -> str:
+    """Format a number briefly. Rare calls or errors are never rounded to zero."""
+    return "<0.1" if 0 < number < 0.1 else f"{number:.{0 if number >= 100 else 1}f}"
+
+
+def _latency_text(ms: float | None) -> str:
+    if ms is None:
+        return "-"
+    return f"{_number_text(ms)}ms" if ms < 1000 else f"{_number_text(ms / 1000)}s"
+
+
+def _traffic_notes(
+    summaries: list[ServiceSummary], traffic: dict[str, TrafficSummary], site: str
+) -> list[str]:
+    if site:
+        return [f"To see the traffic, connect to a node at site {site}."]
+    # The columns omit open attempts, so a service that hangs would seem to have no errors.
+    hangs = [
+        f"{each.shown_service} has {output.count_text(figures.overdue, 'overdue call')}."
+        for each in summaries
+        if (figures := traffic.get(each.service)) and figures.has_hangs
+    ]
+    return [*hangs, "The traffic covers the last 30 s. A dash means not measured."]
 
 
 @click.command(short_help="List the lanes that have instances.")
@@ -129,61 +184,3 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
         if_empty=f"{name!r} has no health checks. Add one with 'waypost register --check', or "
         "check the name with 'waypost list services'.",
     )
-
-
-@click.command(short_help="Show the status of a node.")
-@client_command("get the status", has_namespace=False)
-async def status(registry: "waypost.Registry") -> int:
-    """Show the status of a node, including its leader, catalog size and any problems.
-
-    \b
-    Exit codes: 0 nothing is broken (there may be warnings), 5 the node does not accept writes
-    or reports an error.
-    """
-    node = await registry.status()
-    problems, shown = node.problems, msgspec.structs.asdict(node)
-    if not node.sites:
-        del shown["site"], shown["sites"]
-    if output.is_for_people():
-        del (
-            shown["unready_reason"],
-            shown["problems"],
-            shown["wall_ms"],
-            shown["has_users_certificate"],
-        )
-        shown |= {
-            "without_token": ", ".join(node.without_token),
-            "https_port": node.https_port or "",
-            "builds": ", ".join(f"{name} {build.version}" for name, build in node.builds.items()),
-            "uptime_s": f"{node.uptime_s:.0f} s",
-            "age_ms": f"{node.age_ms} ms",
-        }
-        shown.pop("sites", None)
-        labels = {"uptime_s": "uptime", "age_ms": "data age"}
-        rows = [(labels.get(key, key.replace("_", " ")), _text(shown[key])) for key in shown]
-        rows += [(f"site {each.site}", _site_text(each)) for each in node.sites]
-        output.print_table(("", shown_server(click.get_current_context().params["server"])), rows)
-        for problem in problems:
-            click.secho(visible(problem.message), fg=output.problem_color(problem), bold=True)
-            if problem.command:
-                echo(f"  {problem.command}")
-    else:
-        output.print_json(msgspec.Raw(msgspec.json.encode(shown)))
-    return exits.NOT_AS_WANTED if any(each.is_failure for each in problems) else exits.OK
-
-
-def _site_text(site: SiteStatus) -> str:
-    if site.age_ms is None:
-        return f"never reached at {site.address}"
-    return (
-        f"{'up' if site.up else 'DOWN'}, {output.count_text(site.instances, 'instance')}, "
-        f"revision {site.revision}, {site.age_ms / 1000:.1f} s old"
-    )
-
-
-def _text(value: object) -> str:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    if isinstance(value, list):
-        return " ".join(cast("list[str]", value))
-    return str(value) or "-"

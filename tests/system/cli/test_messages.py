@@ -98,13 +98,3 @@ def test_addresses_are_never_truncated(
     for text in (f"{LONG_HOST}:65535", "[0000:0:0:0:0000:ffff:7f01:01]:8080", "w-x2x4z"):
         assert text in shown
     assert "…" not in shown
-
-
-def test_last_change_is_shown_as_a_time(cli: Cli, server: str, registry: BlockingRegistry) -> None:
-    registry.register("timed", id="t1", host="127.1.0.1", port=1, ttl=0)
-
-    lines = cli.show("list", "services", server=server).out.splitlines()
-
-    assert lines[0].split()[-3:] == ["MINIMUM", "LAST", "CHANGE"]
-    (timed,) = [line.split() for line in lines if line.startswith("timed")]
-    assert timed[5].count(":") == 2

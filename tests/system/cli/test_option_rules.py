@@ -33,6 +33,7 @@ proxy: --host --name --allow-host --upstream-ca
 resolve: --one --health --lane
     --version
 list services: --site
+status: --details
 history: --since --limit
 drain: --deadline --host --reason --undo --overrides
 deregister: --machine

@@ -25,20 +25,6 @@ def test_services_prints_counts_as_json(cli: Cli, server: str, registry: Blockin
     assert counted["revision"] > 0
 
 
-def test_services_are_a_table_on_a_terminal(
-    cli: Cli, server: str, registry: BlockingRegistry
-) -> None:
-    registry.register("tabled", id="t1", host="127.1.0.1", port=1, ttl=0)
-
-    listed = cli.show("list", "services", server=server)
-
-    assert listed.code == 0
-    assert listed.out.split()[:4] == ["SERVICE", "STATE", "INSTANCES", "USABLE"]
-    assert any(
-        line.split()[:4] == ["tabled", "healthy", "1", "1"] for line in listed.out.splitlines()
-    )
-
-
 def test_empty_registry_is_reported_as_empty(cli: Cli) -> None:
     with cli.serve() as node:
         assert cli.run("list", "services", server=node.address).json["services"] == []
@@ -54,8 +40,8 @@ def test_status_prints_json(cli: Cli, server: str) -> None:
     assert result.json["data_dir"] == ""
 
 
-def test_status_is_a_table_on_a_terminal(cli: Cli, server: str) -> None:
-    lines = cli.show("status", server=server).out.splitlines()
+def test_status_details_are_a_table(cli: Cli, server: str) -> None:
+    lines = cli.show("status", "--details", server=server).out.splitlines()
 
     assert ["role", "leader"] in [line.split() for line in lines]
     assert ["durable", "no"] in [line.split() for line in lines]

@@ -16,12 +16,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.processes import Capture, Cli
-from tests.support.scripted_node import Responder, scripted
+from tests.support.scripted_node import Peer, Responder, scripted
 from waypost._cli import output
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import echo, visible, warn
 from waypost._protocol import admin_wire, provider_wire, wire
-from waypost._protocol.diagnostics import ServiceHealth
+from waypost._protocol.diagnostics import ServiceHealth, TrafficList
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._protocol.problems import NodeProblem
@@ -143,6 +143,7 @@ def hostile_node() -> Iterator[str]:
         HOSTILE, HOSTILE, HOSTILE, 1, True, HOSTILE, 1, 1, [member], HOSTILE
     )
     down = ServiceHealth("down" + HOSTILE, 0, 0, {}, state="down", why=HOSTILE)
+    inspected = {"expected": [down], "traffic": TrafficList(False, {})}
     responses: dict[int, tuple[int, object]] = {
         wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(HOSTILE)])),
         wire.LIST: (
@@ -150,7 +151,6 @@ def hostile_node() -> Iterator[str]:
             wire.Services(1, 0, "follower", [wire.ServiceSummary(HOSTILE, 1, 1, 1)]),
         ),
         wire.CHECKS: (wire.CHECKED, provider_wire.Checked(1, [check], 1)),
-        wire.INSPECT: (wire.PIECE, msgspec.json.encode([down])),
         wire.STATUS: (wire.STATE, status),
         wire.CLUSTER: (wire.MEMBERS, cluster),
         wire.WRITE: (wire.FAULT, wire.Fault("rejected", HOSTILE)),
@@ -159,6 +159,10 @@ def hostile_node() -> Iterator[str]:
 
     def respond_with(kind: int, value: object) -> Responder:
         return lambda peer, frame_id, _: peer.send(kind, frame_id, value)
+
+    def inspect(peer: Peer, frame_id: int, body: bytes) -> None:
+        request = msgspec.msgpack.decode(body, type=wire.Inspect)
+        peer.send(wire.PIECE, frame_id, msgspec.json.encode(inspected[request.what]))
 
     address: list[str] = []
     is_up = threading.Event()
@@ -170,6 +174,7 @@ def hostile_node() -> Iterator[str]:
             node.responders |= {
                 request: respond_with(*response) for request, response in responses.items()
             }
+            node.responders[wire.INSPECT] = inspect
             address.append(str(node.address))
             is_up.set()
             await is_stopped.wait()
@@ -191,6 +196,7 @@ def hostile_node() -> Iterator[str]:
         "list services",
         "list checks web",
         "status",
+        "status --details",
         "cluster status",
         "deregister web w1",
         "drain web w1",

@@ -49,6 +49,8 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             return msgspec.json.encode(await features.routing.listed(request.service))
         case "rollouts":
             return msgspec.json.encode(await features.rollouts.listed())
+        case "traffic" if not request.service:
+            return msgspec.json.encode(await diagnostics.traffic())
         case "traffic":
             service = validate_service(request.service)
             return msgspec.json.encode(await diagnostics.service_traffic(service))

@@ -1,0 +1,99 @@
+"""The ``waypost status`` command."""
+
+from typing import cast
+
+import click
+import msgspec
+
+import waypost
+from waypost._cli import exits, output
+from waypost._cli.client_calls import client_command, shown_server
+from waypost._cli.terminal import echo, visible
+from waypost._protocol.wire import NodeStatus, SiteStatus
+
+
+@click.command(short_help="Show the problems of the registry and its services.")
+@click.option("--details", is_flag=True, help="Also show the node's version, ports and counters.")
+@client_command("get the status", has_namespace=False)
+async def status(registry: "waypost.Registry", details: bool) -> int:
+    """Show the problems of the registry and its services, followed by a summary of the node.
+
+    The most severe problems come first. JSON output always includes the details.
+
+    \b
+    Exit codes: 0 nothing is broken (there may be warnings), 5 the node does not accept writes
+    or reports an error.
+    """
+    node = await registry.status()
+    if output.is_for_people():
+        _print_problems(node)
+        echo("")
+        if details:
+            _print_details(node)
+        else:
+            _print_summary(node)
+    else:
+        output.print_json(_fields(node))
+    return exits.NOT_AS_WANTED if any(each.is_failure for each in node.problems) else exits.OK
+
+
+def _fields(node: NodeStatus) -> dict[str, object]:
+    fields = msgspec.structs.asdict(node)
+    if not node.sites:
+        del fields["site"], fields["sites"]
+    return fields
+
+
+def _print_problems(node: NodeStatus) -> None:
+    if not node.problems:
+        echo("No problems found.")
+    for problem in node.problems:
+        label = click.style(f"{problem.severity}:", fg=output.problem_color(problem), bold=True)
+        click.echo(f"{label} {visible(problem.message)}")
+        if problem.command:
+            echo(f"  {problem.command}")
+
+
+def _print_summary(node: NodeStatus) -> None:
+    writes = "accepts writes" if node.writable else "rejects writes"
+    members = output.count_text(len(node.members), "member")
+    services = output.count_text(node.services, "service")
+    instances = output.count_text(node.instances, "instance")
+    echo(
+        f"Node {node.node} {writes}. Authentication is in {node.mode} mode.",
+        f"The registry has {members}, {services} and {instances}.",
+        "For more, run 'waypost list services' or 'waypost status --details'.",
+    )
+
+
+def _print_details(node: NodeStatus) -> None:
+    shown = _fields(node) | {
+        "without_token": ", ".join(node.without_token),
+        "https_port": node.https_port or "",
+        "builds": ", ".join(f"{name} {build.version}" for name, build in node.builds.items()),
+        "uptime_s": f"{node.uptime_s:.0f} s",
+        "age_ms": f"{node.age_ms} ms",
+    }
+    for key in "unready_reason", "problems", "wall_ms", "has_users_certificate", "sites":
+        shown.pop(key, None)
+    labels = {"uptime_s": "uptime", "age_ms": "data age"}
+    rows = [(labels.get(key, key.replace("_", " ")), _text(shown[key])) for key in shown]
+    rows += [(f"site {each.site}", _site_text(each)) for each in node.sites]
+    output.print_table(("", shown_server(click.get_current_context().params["server"])), rows)
+
+
+def _site_text(site: SiteStatus) -> str:
+    if site.age_ms is None:
+        return f"never reached at {site.address}"
+    return (
+        f"{'up' if site.up else 'DOWN'}, {output.count_text(site.instances, 'instance')}, "
+        f"revision {site.revision}, {site.age_ms / 1000:.1f} s old"
+    )
+
+
+def _text(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, list):
+        return " ".join(cast("list[str]", value))
+    return str(value) or "-"
