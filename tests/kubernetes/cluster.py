@@ -56,6 +56,23 @@ class Namespace:
         assert not (check and result.returncode), f"{command}\n{output}{result.stderr.decode()}"
         return output
 
+    def run_script(self, script: Path) -> subprocess.CompletedProcess[str]:
+        """Run a Bash script in its directory, with this namespace as the default of kubectl."""
+        config = json.loads(self.run("kubectl config view --minify --flatten --output=json"))
+        config["contexts"][0]["context"]["namespace"] = self.name
+        (kubeconfig := script.with_name("kubeconfig")).write_text(json.dumps(config))
+        programs = Path(from_conda("kubectl", _PACKAGES["kubectl"])).parent
+        env = {k: v for k, v in os.environ.items() if not k.startswith("KUBE")}
+        env |= {"KUBECONFIG": str(kubeconfig), "PATH": f"{programs}:{env['PATH']}"}
+        return subprocess.run(
+            ["bash", script],
+            cwd=script.parent,
+            env=env,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
     def get(self, resource: str) -> Any:
         return json.loads(self.run(f"kubectl get {resource} --output=json"))
 

@@ -1,6 +1,6 @@
-"""Update the Deployment of docs/how-to/deploy-versions.md, with the default plan and strategy.
+"""Update the Deployment of docs/how-to/deploy-versions.md, with the script of that guide.
 
-After the setup, Waypost commands only read the verdict.
+The releases differ only in their ConfigMap.
 """
 
 import json
@@ -15,7 +15,7 @@ import uvicorn
 import yaml
 
 from tests.kubernetes.cluster import Namespace, Release, is_ready, wait
-from tests.support.deploys import GUIDE, PROGRAMS, Call, failures, parse_calls
+from tests.support.deploys import GUIDE, PROGRAMS, Call, failures, parse_calls, scripts
 
 pytestmark = pytest.mark.timeout(1800)
 STALLED = {1: (1, 1), 4: (3, 2)}
@@ -27,8 +27,12 @@ TWO_PROBES = 400
 class Shop:
     """The service ``orders`` and its consumer."""
 
-    def __init__(self, namespace: Namespace, release: Release, replicas: int) -> None:
+    def __init__(
+        self, namespace: Namespace, release: Release, replicas: int, directory: Path
+    ) -> None:
         self.namespace, self.release, self.replicas = namespace, release, replicas
+        self.directory = directory
+        scripts.write_files(directory)
 
     def _with_code(self, container: Any, command: str) -> dict[str, Any]:
         """Return the fields of a pod that runs the test's programs in Waypost's image."""
@@ -46,8 +50,8 @@ class Shop:
         volume = {"name": "code", "configMap": {"name": "code"}}
         return {"containers": [container | changes], "volumes": [volume]}
 
-    def deploy(self, version: str) -> None:
-        manifest = yaml.safe_load(GUIDE.files["orders.yaml"].replace("1.0", version))
+    def deploy(self, version: str) -> scripts.Outcome:
+        manifest = yaml.safe_load(GUIDE.files["orders.yaml"])
         manifest["spec"]["replicas"] = self.replicas
         pod = manifest["spec"]["template"]["spec"]
         command = "python -m uvicorn asgi:app --host 0.0.0.0 --no-access-log"
@@ -55,23 +59,37 @@ class Shop:
             command = f"waypost run orders --port 8000 -- {command}"
         changes = self._with_code(pod["containers"][0], command)
         pod |= changes | {"volumes": pod["volumes"] + changes["volumes"]}
-        self.namespace.apply(manifest)
+        (self.directory / "orders.yaml").write_text(yaml.safe_dump(manifest))
+        (self.directory / "orders.env").write_text(f"RELEASE={version}\n")
+        script = self.directory / "deploy-kubernetes.sh"
+        remote = f"kubectl exec -n {self.release.namespace.name} waypost-0 -- waypost ready"
+        script.write_text(GUIDE.files[script.name].replace("waypost ready", remote))
+        return self.namespace.run_script(script)
+
+    def declare(self, plan: str) -> None:
+        command = f"cd /tmp; cat > orders.toml; {GUIDE.command('waypost apply')}"
+        self.release.namespace.execute("waypost-0", command, plan.encode())
 
     def undo(self) -> None:
         self.namespace.run(GUIDE.command("kubectl rollout undo"))
 
     def finish(self, version: str) -> None:
         """Wait until a version has replaced all other pods."""
-        self.namespace.run(GUIDE.command("kubectl rollout status"))
         wait(lambda: self.census() == {(version, "ready"): self.replicas})
 
+    def _release_of(self, pod_hash: str) -> str:
+        pod = self.namespace.get(f"replicaset/orders-{pod_hash}")["spec"]["template"]["spec"]
+        name = pod["containers"][0]["envFrom"][0]["configMapRef"]["name"]
+        return str(self.namespace.get(f"configmap/{name}")["data"]["RELEASE"])
+
     def pods(self) -> dict[str, tuple[str, str]]:
-        """Return the version and the state of each pod."""
+        """Return the release and the state of each pod."""
         return {
-            name: (variable["value"], "ready" if is_ready(pod) else pod["status"]["phase"].lower())
+            name: (
+                self._release_of(pod["metadata"]["labels"]["pod-template-hash"]),
+                "ready" if is_ready(pod) else pod["status"]["phase"].lower(),
+            )
             for name, pod in self.namespace.pods("app=orders").items()
-            for variable in pod["spec"]["containers"][0]["env"]
-            if variable["name"] == "WAYPOST_VERSION"
         }
 
     def census(self) -> dict[tuple[str, str], int]:
@@ -79,8 +97,8 @@ class Shop:
 
     def verdict(self) -> tuple[str, str, str]:
         output = self.release.waypost("rollout status orders --json", check=False)
-        status = json.loads(output or "{}")
-        return status.get("version", ""), status.get("state", ""), status.get("label", "")
+        status = json.loads(output)
+        return self._release_of(status["version"]), status["state"], status["label"]
 
     def start_calls(self) -> None:
         variable = {"name": "WAYPOST", "value": self.release.allow("shopper")}
@@ -108,24 +126,31 @@ def shop(
 ) -> Shop:
     """A secured registry with the guide's plan, and version 1.0 in one or four pods."""
     release.upgrade("replicas=3")
-    declare = f"cd /tmp; cat > orders.toml; {GUIDE.command('waypost apply')}"
-    release.namespace.execute("waypost-0", declare, GUIDE.files["orders.toml"].encode())
     namespace, server = new_namespace(), release.allow("orders")
     namespace.run(f"kubectl create secret generic orders --from-literal=waypost={server}")
     # The image has uvicorn's dependencies, so the cluster needs no second image.
     packages = Path(uvicorn.__file__).parents[1]
     archive = shutil.make_archive(f"{tmp_path}/uvicorn", "zip", packages, "uvicorn")
     namespace.run(f"kubectl create configmap code '--from-file={PROGRAMS},{archive}'")
-    shop = Shop(namespace, release, request.param)
-    shop.deploy("1.0")
+    shop = Shop(namespace, release, request.param, tmp_path)
+    shop.declare(GUIDE.files["orders.toml"])
+    scripts.expect(shop.deploy, "1.0")
     shop.finish("1.0")
     return shop
+
+
+@pytest.mark.parametrize("shop", [1], indirect=True)
+def test_script_fails_only_for_a_crash_or_a_rejection(shop: Shop) -> None:
+    shop.declare(scripts.SHORT_PLAN)
+    shop.start_calls()
+
+    scripts.check_releases(shop.deploy, shop.calls)
 
 
 def test_good_update_and_undo_fail_no_call(shop: Shop) -> None:
     shop.start_calls()
 
-    shop.deploy("1.1")
+    scripts.expect(shop.deploy, "1.1")
     shop.finish("1.1")
     assert shop.verdict() == ("1.1", "completed", "passed")
     assert shop.next_versions() == {"1.1"}
@@ -139,7 +164,7 @@ def test_good_update_and_undo_fail_no_call(shop: Shop) -> None:
 
 
 def test_update_without_traffic_finishes(shop: Shop) -> None:
-    shop.deploy("1.1")
+    scripts.expect(shop.deploy, "1.1")
     shop.finish("1.1")
 
     assert shop.verdict() == ("1.1", "completed", "not measured")
@@ -152,8 +177,8 @@ def test_faulty_update_stops_at_its_first_pods(shop: Shop) -> None:
     stalled = {("1.0", "ready"): old, ("faulty", "running"): new}
     shop.start_calls()
 
-    shop.deploy("faulty")
-    wait(lambda: shop.verdict()[:2] == ("faulty", "rolled_back"))
+    scripts.expect(shop.deploy, "faulty", scripts.REJECTED)
+    assert shop.verdict()[:2] == ("faulty", "rolled_back")
     assert shop.next_versions(2 * TWO_PROBES) == {"1.0"}
     assert shop.census() == stalled
     failed = failures(shop.calls())

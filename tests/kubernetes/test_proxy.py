@@ -24,10 +24,14 @@ TWO_PROBES = 400
 
 def deployment(name: str, version: str, fields: dict[str, Any], **env: str) -> Any:
     """Return the guide's Deployment, with further fields and variables for its container."""
-    text = GUIDE.files["orders.yaml"].replace("orders", name).replace("1.0", version)
+    text = GUIDE.files["orders.yaml"].replace("orders", name)
     manifest = yaml.safe_load(text)
     manifest["spec"]["replicas"] = REPLICAS
     (container,) = manifest["spec"]["template"]["spec"]["containers"]
+    # The Go program responds with its version, so the test chooses a readable one.
+    env["WAYPOST_VERSION"] = version
+    del container["envFrom"]
+    container["env"] = [each for each in container["env"] if each["name"] not in env]
     container["env"] += [{"name": key, "value": value} for key, value in env.items()]
     container |= fields | {
         "image": IMAGE,

@@ -1,4 +1,7 @@
-"""The service ``orders``. Its version "faulty" starts normally, and fails every call."""
+"""The service ``orders``, whose behavior depends on ``$RELEASE`` or else on its version.
+
+"faulty" fails every call, "crash" exits before it registers, and "slow" takes long to start.
+"""
 
 import json
 import os
@@ -7,14 +10,18 @@ from typing import Any
 
 import waypost
 
-VERSION = os.environ["WAYPOST_VERSION"]
+RELEASE = os.environ.get("RELEASE") or os.environ["WAYPOST_VERSION"]
+if RELEASE == "crash":
+    raise RuntimeError("This release crashes at start.")
+if RELEASE == "slow":
+    time.sleep(40)  # Longer than a script may take to report a crash.
 STARTED = time.monotonic()
 
 
 async def orders(scope: Any, _receive: Any, send: Any) -> None:
     if scope["type"] == "http":
-        body = json.dumps([VERSION, time.monotonic() - STARTED]).encode()
-        await send({"type": "http.response.start", "status": 500 if VERSION == "faulty" else 200})
+        body = json.dumps([RELEASE, time.monotonic() - STARTED]).encode()
+        await send({"type": "http.response.start", "status": 500 if RELEASE == "faulty" else 200})
         await send({"type": "http.response.body", "body": body})
 
 

@@ -59,12 +59,11 @@ def test_catalog_follows_nomad_jobs_that_log_in(
     run(nomad_logins.__name__, tmp_path, mode, str(rounds))
 
 
-@pytest.mark.parametrize("version", ["good", "faulty"])
-def test_nomad_promotes_only_a_good_canary(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str
+def test_nomad_script_fails_only_for_a_crash_or_a_rejection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     require(monkeypatch, "nomad")
-    run(nomad_canary.__name__, tmp_path, version)
+    print(run(nomad_canary.__name__, tmp_path))
 
 
 def test_vault_fails_over_about_as_fast_as_with_consul(
