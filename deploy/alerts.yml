@@ -67,24 +67,18 @@ groups:
       # The next three rules use a metric with a service label, so that each alert can be routed to the service's owner.
       - alert: WaypostServiceDown
         # A node that is cut off has an outdated catalog.
-        expr: max by (job, service) (waypost_service_pickable unless on (job, instance) waypost_hears_majority == 0) == 0
+        expr: max by (job, service) (waypost_service_state{state="down"} unless on (job, instance) waypost_hears_majority == 0)
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.service }} has no usable instance.", runbook: "docs/how-to/runbook.md#waypostservicedown"}
       - alert: WaypostServiceDegraded
         # A deployment may replace the instances one by one, which should not raise an alert.
-        # An instance stays suspect for this long if its service cannot do without it.
         expr: >-
-          max by (job, service) (
-            (
-              (waypost_service_pickable > 0) < waypost_service_min_instances
-              or waypost_service_pickable > 0 and ignoring (health) waypost_service_instances{health="suspect"} > 0
-            )
-            unless on (job, instance) waypost_hears_majority == 0
-          )
+          max by (job, service) (waypost_service_state{state="degraded"} unless on (job, instance) waypost_hears_majority == 0)
+          unless on (job, service) waypost_traffic_calls_failing > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.service }} has suspect instances, or fewer usable ones than its declared minimum.", runbook: "docs/how-to/runbook.md#waypostservicedegraded"}
+        annotations: {summary: "{{ $labels.service }} has a faulty instance, or fewer usable ones than its declared minimum.", runbook: "docs/how-to/runbook.md#waypostservicedegraded"}
       - alert: WaypostCallsFailing
         expr: max by (job, service) (waypost_traffic_calls_failing) > 0
         for: 30s

@@ -30,7 +30,13 @@ if TYPE_CHECKING:
 _STYLES: Final[dict[Health | CheckStatus, str]] = dict(
     zip(HEALTHS, ("cyan", "green", "yellow", "red", "magenta"), strict=True)
 )
-_STATE_STYLES: Final = {"healthy": "green", "degraded": "yellow", "down": "red", "absent": "dim"}
+_STATE_STYLES: Final = {
+    "healthy": "green",
+    "registered": "dim",
+    "degraded": "yellow",
+    "down": "red",
+    "absent": "dim",
+}
 OUTPUT_CHARS: Final = 160
 """The maximum length of a health check's output in a table. JSON has the complete output."""
 _COLUMNS: Final = (

@@ -249,15 +249,16 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
     """The current traffic exactly as the providers report it, or None if they report none."""
 
 
-ServiceState = Literal["healthy", "degraded", "down", "absent"]
-Cause = Literal["declared", "crashed", "called", "unreachable", "rejecting", "failing"]
+ServiceState = Literal["healthy", "registered", "degraded", "down", "absent"]
+MissingCause = Literal["declared", "crashed", "called"]
+Cause = Literal[MissingCause, "unreachable", "rejecting", "failing", "instance", "slow"]
 
 
-def state_of(instances: int, pickable: int, minimum: int = 0) -> ServiceState:
-    """Return the state of a service that has instances or should have some."""
+def state_of(instances: int, pickable: int) -> ServiceState:
+    """Return the state of a service of which only the counts are known, as at another site."""
     if not pickable:
         return "down"
-    return "degraded" if pickable < max(instances, minimum) else "healthy"
+    return "degraded" if pickable < instances else "registered"
 
 
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
@@ -270,22 +271,30 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The number of instances in each health state, with ``suspect`` as an additional state."""
     traffic: TrafficSummary | None = None
     """The current traffic, or None if the service is not measured."""
-    state: ServiceState = "healthy"
-    """``down`` without a usable instance, and ``degraded`` with an unusable one or too few.
+    state: ServiceState = "registered"
+    """``down`` without a usable instance, and ``degraded`` with a faulty one or too few.
 
-    A service is also ``degraded`` if its usable instances do not serve their calls. It is
-    ``absent`` if it has no instances and needs none.
+    A service is also ``degraded`` if its calls fail. Otherwise, it is ``healthy`` if a check or a
+    reported call shows that it works, and else ``registered``. It is ``absent`` if it has no
+    instances and needs none.
     """
     why: str = ""
     """A sentence that explains the state, or "" if the service is healthy."""
     cause: Cause | None = None
-    """Why a service without instances is down, or why usable ones serve no calls, or None."""
+    """Why a service without instances is down, or why usable ones serve calls badly, or None.
+
+    With ``instance``, only some instances fail their calls. With ``slow``, some are much slower.
+    """
     min_instances: int | None = None
     """The declared minimum of usable instances, or None if the service is not declared."""
     lanes: tuple[str, ...] = ()
     """The lanes that have instances. Those instances count toward no other field."""
     versions: dict[str, int] = {}
     """The number of instances of each of the five most common versions."""
+    faulty: tuple[InstanceId, ...] = ()
+    """The ids of the instances that ``why`` names. A crashed one is no longer registered."""
+    failing_dependencies: tuple[str, ...] = ()
+    """The failing services that a degraded or down service calls, if the client may see that."""
 
 
 class ServiceDetails(msgspec.Struct, frozen=True):

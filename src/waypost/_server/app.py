@@ -50,6 +50,7 @@ from waypost._server.features.diagnostics.node_metrics import metrics_of
 from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
+from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.traffic.addresses import InstanceAddresses
@@ -157,8 +158,10 @@ def build_features(
 
     RefusedLogins(registry, issuers)
     missing = MissingServices(node, registry.unfiltered, traffic)
-    faults = CallFaults(node, reachability, traffic)
-    registry.metrics.add(Monitor(node, missing, traffic, survey).agents.metrics)
+    states = ServiceStates(node, missing, traffic, CallFaults(node, reachability, traffic))
+    monitor = Monitor(node, missing, traffic, survey, states)
+    reports = NodeReports(node, peers, backup_schedule)
+    registry.metrics.add(monitor.agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))
     return Features(
         registry=registry,
@@ -181,7 +184,7 @@ def build_features(
         attempts=AttemptReports(traffic, addresses),
         load_rounds=load_rounds,
         diagnostics=Diagnostics(
-            registry, NodeReports(node, peers, backup_schedule), traffic, survey, missing, faults
+            registry, reports, traffic, survey, missing, states, monitor.services
         ),
         keys=KeyOperations(registry),
         overrides=OverrideOperations(registry),

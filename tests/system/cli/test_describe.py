@@ -62,7 +62,7 @@ def test_program_that_ends_unasked_and_unsuccessfully_has_crashed(
     port, flag = str(free_port()), tmp_path / "end"
     program = sys.executable, "-c", SERVER + end, port, str(flag)
     with cli.start("run", name, "--port", port, "--", *program, server=admin) as wrapper:
-        poll_until(lambda: describe(cli, admin, name).get("state") == "healthy")
+        poll_until(lambda: describe(cli, admin, name).get("state") == "registered")
         if end:
             flag.touch()
             wrapper.wait()
@@ -97,7 +97,7 @@ def test_gunicorn_that_gives_up_has_crashed(cli: Cli, admin: str, tmp_path: Path
     )
     options = "-c", str(config), "--chdir", str(tmp_path), "-b", "127.0.0.1:0", "app:app"
     with cli.start(*options, command=[sys.executable, "-m", "gunicorn"], server=admin) as master:
-        poll_until(lambda: describe(cli, admin, "unicorn").get("state") == "healthy")
+        poll_until(lambda: describe(cli, admin, "unicorn").get("state") == "registered")
         app.write_text("import a_module_that_is_missing")
         master.send_signal(signal.SIGHUP)
         master.wait()

@@ -152,18 +152,17 @@ def test_harm_to_consumers_raises_an_alert_within_a_minute(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("heard", "suspects", "expected"),
-    [(0, 2, ["ServiceDown"]), (1, 2, ["ServiceDegraded"]), (1, 0, [])],
+    ("state", "expected"),
+    [("down", ["ServiceDown"]), ("degraded", ["ServiceDegraded"]), ("registered", [])],
 )
-def test_kept_instances_raise_an_alert(
-    heard: int, suspects: int, expected: list[str], tmp_path: Path
+def test_state_of_a_service_raises_its_alert(
+    state: str, expected: list[str], tmp_path: Path
 ) -> None:
-    labels = 'job="waypost",instance="a",service="orders"'
+    labels = 'job="waypost",service="orders"'
     series = {
-        f"waypost_service_pickable{{{labels}}}": heard,
-        f'waypost_service_instances{{{labels},health="suspect"}}': suspects,
-        # A node that is cut off still lists the instances.
-        'waypost_service_pickable{job="waypost",instance="c",service="orders"}': 2,
+        f'waypost_service_state{{{labels},instance="a",state="{state}"}}': 1,
+        # A node that is cut off has an outdated state.
+        f'waypost_service_state{{{labels},instance="c",state="down"}}': 1,
         'waypost_hears_majority{job="waypost",instance="c"}': 0,
     }
 

@@ -115,6 +115,12 @@ GROUPS: Final = {
             ("service", "health"),
         ),
         Definition(
+            "waypost_service_state",
+            "gauge",
+            "1 for the state of a service: healthy, registered, degraded or down.",
+            ("service", "state"),
+        ),
+        Definition(
             "waypost_service_pickable",
             "gauge",
             "Instances of a service that consumers may pick.",

@@ -193,14 +193,19 @@ def listed(names: Sequence[str]) -> str:
 
 
 def per_service(
-    kind: str, severity: Severity, subject: str, message: str, notes: dict[str, str]
+    kind: str,
+    severity: Severity,
+    subject: str,
+    message: str,
+    notes: dict[str, str],
+    rank: Callable[[str], int] = lambda _: 0,
 ) -> Iterable[NodeProblem]:
-    """Yield a problem for each of the first few services, and one for all the others.
+    """Yield a problem for each of the first few services by ``rank``, and one for all the others.
 
     In ``message``, ``{0}`` stands for a service with its note, and ``{1}`` for its name in a
     command. The problem for the others has only the first sentence.
     """
-    names = sorted(notes)
+    names = sorted(sorted(notes), key=rank)
     for name in names[:NAMES_MAX]:
         argument = command_argument(name)
         text = message.format(f"{name} {notes[name]}".strip(), argument)

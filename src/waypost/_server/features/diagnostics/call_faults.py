@@ -51,7 +51,8 @@ class CallFaults:
 
     def candidates(self) -> set[ServiceName]:
         """Return the services and lanes that may have a fault."""
-        return {*self._unreached, *self._traffic.store.services, *self._traffic.call_health.failing}
+        traffic = self._traffic
+        return {*self._unreached, *traffic.instance_calls.unusual, *traffic.call_health.failing}
 
     def fault_of(self, name: ServiceName, usable: int) -> tuple[Cause, str] | None:
         """Return the fault of a service that has usable instances, and an explanation."""

@@ -6,20 +6,32 @@ from typing import Final
 from waypost._protocol.diagnostics import Failure, ServiceHealth
 from waypost._protocol.health_checks import SEVERITIES
 from waypost._protocol.json_views import reason_of
+from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT
 from waypost._server.catalog.state import Crash
+from waypost._server.features.traffic.instance_calls import InstanceFault
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import cooperatively
-from waypost.model import ServiceName
+from waypost._server.runtime.problems import listed
+from waypost.model import Instance, ServiceName
 
 FAILING: Final = frozenset(("warning", "critical", "suspect"))
 """The states that indicate a fault. Starting and draining are part of a normal deployment."""
 OUTPUT_CHARS_MAX: Final = 300
 """The length of a check's output in a list. The instance's own checks have the full text."""
+_STATUS_TEXTS: Final = {
+    CONNECT: "callers cannot connect",
+    RESET: "connections break",
+    TIMEOUT: "no response in time",
+    CANCELED: "callers stop waiting",
+}
 
 
 def explain(health: ServiceHealth, crash: Crash | None) -> str:
-    """Return the reason for a service's state, or "" if the service is healthy."""
-    if health.state == "healthy":
+    """Explain a service's state by its instance counts, or return "" if they show no fault."""
+    if health.state == "registered":
+        return "No health check or reported call shows whether the service works."
+    is_complete = health.pickable >= max(health.instances, health.min_instances or 1)
+    if health.state == "healthy" or is_complete:
         return ""
     if health.instances:
         counts = ", ".join(f"{count} {state}" for state, count in health.by_health.items())
@@ -33,6 +45,26 @@ def explain(health: ServiceHealth, crash: Crash | None) -> str:
     if health.cause == "declared":
         return "The service is declared, but has no instances."
     return "The service has no instances, and needs none."
+
+
+def located(instance: Instance) -> str:
+    """Name an instance and its machine, at the start of a sentence."""
+    return f"Instance {instance.id} on {instance.node or instance.host}"
+
+
+def explain_fault(instance: Instance, fault: InstanceFault) -> str:
+    """Describe the fault that the calls to an instance show."""
+    if fault.kind == "slow":
+        return f"{located(instance)} is much slower than the others (over {fault.detail})."
+    if fault.kind == "blocked":
+        return f"{located(instance)} does not respond to some of its callers."
+    status = _STATUS_TEXTS.get(fault.detail, f"status {fault.detail}")
+    return f"{located(instance)} fails most of its calls ({status})."
+
+
+def explain_dependencies(names: list[ServiceName]) -> str:
+    """Point to the failing services that a service calls, or return "" if there are none."""
+    return f"The cause may be a failing dependency: {listed(names)}." if names else ""
 
 
 async def failures_of(

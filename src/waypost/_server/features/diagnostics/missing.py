@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.credentials import ANYONE
-from waypost._protocol.diagnostics import Cause
+from waypost._protocol.diagnostics import MissingCause
 from waypost._server.catalog.crashes import CRASH_MS
 from waypost._server.catalog.state import Crash
 from waypost._server.features.traffic.reports import Traffic
@@ -49,14 +49,14 @@ class MissingServices:
         """The missing services that clients call, each with the account of one client."""
         self._channel = node.peers.channel("missing services", self._take_relayed)
 
-    def causes(self) -> dict[ServiceName, Cause]:
+    def causes(self) -> dict[ServiceName, MissingCause]:
         """Return the missing services, each with the reason why it is expected."""
         catalog = self._node.catalog
         declared = catalog.declarations.services.keys() - catalog.services.by_name.keys()
         names = [*sorted(declared), *catalog.crashes, *self._called]
         return {name: cause for name in names if (cause := self.cause_of(name))}
 
-    def cause_of(self, name: ServiceName) -> Cause | None:
+    def cause_of(self, name: ServiceName) -> MissingCause | None:
         """Return the reason why a service is expected, or None if it is not missing."""
         catalog = self._node.catalog
         if name in catalog.services.by_name:

@@ -87,7 +87,7 @@ def _load_metrics(node: Node, files: Files) -> list[Metric]:
 def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
     worst_first = [each for each in worst_first if each.state != "absent"]
     some = worst_first[:SERVICES_MAX]
-    some += (each for each in worst_first[SERVICES_MAX:] if each.state != "healthy")
+    some += (each for each in worst_first[SERVICES_MAX:] if each.state in ("degraded", "down"))
     by_health = [
         ({"service": each.service, "health": health}, float(count))
         for each in some
@@ -95,7 +95,9 @@ def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
     ]
     pickable = [({"service": each.service}, float(each.pickable)) for each in some]
     minimums = [({"service": e.service}, float(e.min_instances)) for e in some if e.min_instances]
+    states = [({"service": each.service, "state": each.state}, 1.0) for each in some]
     return [
+        metric("waypost_service_state", states),
         metric("waypost_service_min_instances", minimums),
         metric("waypost_service_instances", by_health),
         metric("waypost_service_pickable", pickable),

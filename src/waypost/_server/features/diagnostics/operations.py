@@ -26,8 +26,7 @@ from waypost._protocol.routing import split_of
 from waypost._server.catalog.permissions import may_inspect, may_request
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.agents import AgentHealth, agents_of
-from waypost._server.features.diagnostics.call_faults import CallFaults
-from waypost._server.features.diagnostics.failures import FAILING, explain, failures_of
+from waypost._server.features.diagnostics.failures import FAILING, explain_dependencies, failures_of
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.node_metrics import metrics_of_services
 from waypost._server.features.diagnostics.node_reports import (
@@ -35,9 +34,11 @@ from waypost._server.features.diagnostics.node_reports import (
     NodeReport,
     NodeReports,
 )
-from waypost._server.features.diagnostics.ranking import ORDERS, has_bad_calls
+from waypost._server.features.diagnostics.ranking import ORDERS, causes_first, has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
+from waypost._server.features.diagnostics.service_problems import ServiceProblems
+from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.store import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import (
@@ -51,7 +52,12 @@ from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.runtime.chunking import cooperatively, list_cooperatively, sorted_cooperatively
+from waypost._server.runtime.chunking import (
+    cooperatively,
+    in_slices,
+    list_cooperatively,
+    sorted_cooperatively,
+)
 from waypost.model import Query, Revision, is_lane, lane_name, namespace_of
 
 _SILENT_MS: Final = 1_000
@@ -114,9 +120,10 @@ class Diagnostics:
         traffic: Traffic,
         rollouts: RolloutSurvey,
         missing: MissingServices,
-        faults: CallFaults,
+        states: ServiceStates,
+        problems: ServiceProblems,
     ) -> None:
-        self._missing, self._faults = missing, faults
+        self._missing, self._states, self._problems = missing, states, problems
         self._registry = registry
         self._node = registry.node
         self._reports = reports
@@ -235,6 +242,8 @@ class Diagnostics:
                 async with aclosing(failures_of(catalog, each.service)) as found:
                     if failure := await anext(found, None):
                         failures[each.service] = failure
+            if each.faulty and each.instances:
+                failures.setdefault(each.service, Failure(each.faulty[0], each.why, ""))
         return failures
 
     def _known_names(self) -> list[str]:
@@ -252,7 +261,10 @@ class Diagnostics:
             # The ranking is stable, so a rollout comes first among equally healthy services.
             names.sort(key=active.__contains__, reverse=True)
         found = [await self._health(each) async for each in cooperatively(names)]
-        ranked = await sorted_cooperatively(await self._with_traffic(found), ORDERS[order])
+        key = ORDERS[order]
+        if order == "health":
+            key = causes_first(self._problems.depth_of)
+        ranked = await sorted_cooperatively(await self._with_traffic(found), key)
         return await list_cooperatively(ranked)
 
     def _expected_names(self) -> list[str]:
@@ -264,10 +276,13 @@ class Diagnostics:
         """Return the services and lanes whose state does not follow from their instances alone."""
         self._require("")
         expected, shows = set(self._expected_names()), self._registry.visible().catalog.shows
+        names = {*self._known_names(), *filter(shows, self._states.candidates())}
         return [
             health
-            async for name in cooperatively(sorted(expected | self._faults.candidates()))
-            if shows(name) and ((health := await self._health(name)).cause or name in expected)
+            async for name in cooperatively(await sorted_cooperatively(names))
+            if (health := await self._health(name)).cause
+            or name in expected
+            or health.state not in ("absent", state_of(health.instances, health.pickable))
         ]
 
     async def details(self, service: str) -> ServiceDetails:
@@ -293,29 +308,13 @@ class Diagnostics:
         )
 
     async def _health(self, name: str) -> ServiceHealth:
-        """Return the state that every display shows for a service."""
-        health = await self._health_of_instances(name)
-        if health.pickable and (fault := self._faults.fault_of(name, health.pickable)):
-            cause, why = fault
-            why = f"{why} {health.why}".strip()
-            return msgspec.structs.replace(health, state="degraded", cause=cause, why=why)
-        return health
-
-    async def _health_of_instances(self, name: str) -> ServiceHealth:
-        health, catalog = await self._node.observers.responses.health(name), self._node.catalog
-        declared, lanes = catalog.declarations.services.get(name), catalog.lanes(name)
-        if 0 < health.pickable == health.instances and not (declared or lanes):
+        """Return a service's state, with the failing dependencies that the principal may see."""
+        health = (await in_slices(self._states.judge(name))).health
+        names = list(filter(_may_inspect, self._problems.dependencies.get(name, ())))
+        if not names or health.state not in ("degraded", "down"):
             return health
-        minimum, cause = declared.min_instances if declared else None, self._missing.cause_of(name)
-        state = state_of(health.instances, health.pickable, minimum or 0)
-        health = msgspec.structs.replace(
-            health,
-            state=state if health.instances or cause else "absent",
-            cause=cause,
-            min_instances=minimum,
-            lanes=lanes,
-        )
-        return msgspec.structs.replace(health, why=explain(health, self._missing.crash_of(name)))
+        why = f"{health.why} {explain_dependencies(names)}"
+        return msgspec.structs.replace(health, why=why, failing_dependencies=tuple(names))
 
     async def service_metrics(self) -> list[Metric]:
         """Return the metrics of the services that the principal may resolve."""

@@ -32,10 +32,22 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
         not (service.cause or _is_severe(service)),
         not has_bad_calls(service),
         service.state == "absent",
+        service.state != "degraded",
         service.pickable / max(service.instances, service.min_instances or 0, 1),
         "warning" not in service.by_health,
         service.traffic is None,
     )
+
+
+def causes_first(depth_of: Callable[[str], int]) -> Callable[[ServiceHealth], Any]:
+    """Return the order by health in which a service follows its failing dependencies."""
+
+    def key(service: ServiceHealth) -> tuple[float, ...]:
+        depth = depth_of(service.service)
+        is_failing = depth or service.cause or service.state == "down"
+        return not is_failing, depth, *_least_healthy(service)
+
+    return key
 
 
 def _highest(figure: str) -> Callable[[ServiceHealth], float]:

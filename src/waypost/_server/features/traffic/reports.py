@@ -26,6 +26,7 @@ from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
+from waypost._server.features.traffic.instance_calls import InstanceCalls
 from waypost._server.features.traffic.store import SLOT_S, Reporter, TrafficStore
 from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
 from waypost._server.registry.peer_interfaces import PeerChannels
@@ -76,6 +77,7 @@ class _Relayed(msgspec.Struct, array_like=True, gc=False):
     identity: str
     received_s: float
     report: TrafficReport
+    machine: str = ""
 
 
 _decode_relayed: Final = msgspec.msgpack.Decoder(tuple[float, list[_Relayed]]).decode
@@ -101,6 +103,7 @@ class Traffic:
         self._offset_s = wall_ms() / 1000 - clock() / 1e9
         self.store = TrafficStore(self._now_s())
         self.call_health = CallHealth()
+        self.instance_calls = InstanceCalls()
         self.since_ms = wall_ms()
         self._slowed_s = self._wait_s = 0.0
         self._rows, self._paced_s = 0, self._now_s()
@@ -112,8 +115,9 @@ class Traffic:
         self._closing: asyncio.Task[None] | None = None
 
     def judge_calls(self, exists: Callable[[ServiceName], bool]) -> Steps[None]:
-        """Bring ``call_health`` up to date."""
-        return self.call_health.judge(self._now_s(), exists, self.store.unreported)
+        """Bring ``call_health`` and ``instance_calls`` up to date."""
+        yield from self.instance_calls.expire(self._now_s())
+        yield from self.call_health.judge(self._now_s(), exists, self.store.unreported)
 
     def _now_s(self) -> float:
         return self._clock() / 1e9 + self._offset_s
@@ -142,20 +146,21 @@ class Traffic:
         # A grant that was withdrawn must not hide the client's calls to other services.
         report.services = {name: rows for name, rows in services.items() if name not in refused}
         report.calls = {name: counts for name, counts in calls.items() if name not in refused}
-        self.report(identity_name(principal), report)
+        self.report(identity_name(principal), report, principal.address if principal else "")
         for name in refused:
             require_report(principal, report.source, name)
 
-    def report(self, identity: str, report: TrafficReport) -> None:
+    def report(self, identity: str, report: TrafficReport, machine: str = "") -> None:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
         known = {name: self._known_rows(name, rows) for name, rows in report.services.items()}
         report.services = {name: rows for name, rows in known.items() if rows}
         now_s = self._now_s()
         self._admit(identity, report, now_s)
-        size = self._add(Reporter(identity, report.consumer, True, report.source), report, now_s)
+        reporter = Reporter(identity, report.consumer, True, report.source, machine)
+        size = self._add(reporter, report, now_s)
         self._own_rows.add(identity, size)
         if report.services or report.calls:
-            self._unrelayed.append(_Relayed(identity, now_s, report))
+            self._unrelayed.append(_Relayed(identity, now_s, report, machine))
             self._unrelayed_rows += size
             if self._unrelayed_rows >= _RELAYED_ROWS_MAX:
                 self._relay()
@@ -211,7 +216,9 @@ class Traffic:
         sent_s, reports = _decode_relayed(body)
         now_s = self._now_s()
         async for each in cooperatively(reports):
-            reporter = Reporter(each.identity, each.report.consumer, False, each.report.source)
+            reporter = Reporter(
+                each.identity, each.report.consumer, False, each.report.source, each.machine
+            )
             self._add(reporter, each.report, now_s - (sent_s - each.received_s))
         return b""
 
@@ -225,6 +232,7 @@ class Traffic:
             for row in rows:
                 size += 1 + (len(row.counts.latency) + len(row.counts.statuses)) // _BUCKETS_PER_ROW
             self.store.add(reporter, name, rows, by_version, period)
+            self.instance_calls.add(reporter, name, rows, ended_s)
             for callback in self.on_counts:
                 callback(reporter.identity, name, rows, reporter.source)
             size += 2 * len(by_version)
@@ -233,6 +241,8 @@ class Traffic:
             self.call_health.add(reporter.identity, name, calls, ended_s)
             if calls.no_instance:
                 self.store.add_unrouted(reporter, name, calls.no_instance, period)
+                if name in self.store.services:  # The store limits the names that clients invent.
+                    self.instance_calls.add(reporter, name, [], ended_s)
                 size += 2
         for name in report.services | report.calls if report.is_partial else ():
             self.store.note_partial(name, ended_s)

@@ -170,6 +170,8 @@ class Reporter(NamedTuple):
     is_own: bool
     """Whether the client is connected to this node."""
     source: TrafficSource = "python"
+    machine: str = ""
+    """The address from which the client has connected, or "" if it is unknown."""
 
 
 class Unreported(NamedTuple):

@@ -11,12 +11,10 @@ filtered rows of a large service go to ``SharedResponses``, which has a size lim
 Invariant: A cached response equals the encoded result of ``select`` on the current catalog.
 """
 
-from collections import Counter
 from collections.abc import Collection
 
 import msgspec
 
-from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary, encode
 from waypost._server.catalog.rows import Row, pack, unpack
@@ -27,7 +25,6 @@ from waypost._server.runtime.chunking import (
     Steps,
     at_once,
     batches,
-    cooperatively,
     in_slices,
     is_large,
 )
@@ -41,7 +38,6 @@ class ResponseCache:
         self._catalog = catalog
         self._native: dict[str, bytes] = {}
         self._summaries: dict[str, ServiceSummary] = {}
-        self._healths: dict[str, ServiceHealth] = {}
         self._selected = SharedResponses()
 
     def replace(self, catalog: CatalogReader) -> None:
@@ -49,12 +45,11 @@ class ResponseCache:
         self._catalog = catalog
         self._native.clear()
         self._summaries.clear()
-        self._healths.clear()
         self._selected = SharedResponses()
 
     def forget(self, services: Collection[str]) -> None:
         """Invalidate the cached responses for the given services."""
-        for cache in (self._healths, self._native, self._summaries):
+        for cache in (self._native, self._summaries):
             for service in filter(cache.__contains__, services) if cache else ():
                 del cache[service]
 
@@ -99,23 +94,6 @@ class ResponseCache:
         if self._catalog.service_revision(service) == revision:
             self._summaries[service] = summary
         return summary
-
-    async def health(self, service: str) -> ServiceHealth:
-        """Return the number of a service's instances in each health state."""
-        if (cached := self._healths.get(service)) is not None:
-            return cached
-        rows, revision = self._catalog.rows(service), self._catalog.service_revision(service)
-        pickable, counts, versions = 0, Counter[str](), Counter[str]()
-        async for batch in cooperatively(batches(rows)):
-            records = list(map(unpack, batch))
-            pickable += sum(map(is_pickable, records))
-            counts.update("suspect" if each.suspect else each.health for each in records)
-            versions.update(each.instance.version for each in records)
-        common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
-        health = ServiceHealth(service, len(rows), pickable, dict(counts), versions=common)
-        if rows and self._catalog.service_revision(service) == revision:
-            self._healths[service] = health
-        return health
 
     async def select_rows(self, service: str, query: Query) -> list[Row]:
         """Return the rows of a service that match a query, sorted by instance id."""

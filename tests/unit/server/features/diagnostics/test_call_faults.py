@@ -46,10 +46,11 @@ async def test_calls_decide_the_state(statuses: dict[str, int], cause: str | Non
         (shown,) = (await harness.get("overview"))["services"]
         assert (shown["state"], shown["cause"]) == ("degraded" if cause else "healthy", cause)
         assert (shown["pickable"], shown["versions"]) == (1, {"1": 1})
-        assert len(await harness.server.features.diagnostics.expected()) == bool(cause)
+        (listed,) = await harness.server.features.diagnostics.expected()
+        assert listed.state == shown["state"]
 
 
-async def test_unreachable_lane_leaves_its_service_healthy() -> None:
+async def test_unreachable_lane_does_not_degrade_its_service() -> None:
     async with traffic_harness() as harness:
         declared = {"orders": DeclaredService(lanes=True)}
         await harness.server.registry.write([Apply("git", declared, {})])
@@ -57,7 +58,7 @@ async def test_unreachable_lane_leaves_its_service_healthy() -> None:
         await report(harness, "orders~fix", {"connect": 1})
 
         details = await harness.server.features.diagnostics.details("orders")
-        assert details.health.state == "healthy"
+        assert details.health.state == "registered"
         assert "cannot connect" in details.lane_faults["fix"]
 
 

@@ -42,7 +42,7 @@ def report_calls(server: LocalServer, identity: str, *services: str) -> None:
     server.features.traffic.report(identity, TrafficReport(identity, 5_000, {}, calls))
 
 
-async def test_declared_service_is_down_then_degraded_then_healthy() -> None:
+async def test_declared_service_is_down_then_degraded_then_registered() -> None:
     async with running_server() as server:
         declared = {
             "web": DeclaredService(min_instances=2, lanes=True),
@@ -51,7 +51,7 @@ async def test_declared_service_is_down_then_degraded_then_healthy() -> None:
         await server.registry.write([Apply("git", declared, {})])
         await server.register("web~fix", "laptop")
         assert await states(server) == {"web": "down", "batch": "absent"}
-        assert list(problems(server)) == ["declared"]
+        await wait_until(lambda: list(problems(server)) == ["declared"])
         metrics = (await server.request("/metrics")).text
         assert 'waypost_service_pickable{service="web"} 0' in metrics
         assert 'waypost_service_min_instances{service="web"} 2' in metrics
@@ -63,7 +63,7 @@ async def test_declared_service_is_down_then_degraded_then_healthy() -> None:
         assert (await states(server))["web"] == "degraded"
         await server.register("web", "2")
         await wait_until(lambda: not problems(server))
-        assert (await states(server))["web"] == "healthy"
+        assert (await states(server))["web"] == "registered"
 
 
 async def test_lanes_cause_no_problem_and_no_series() -> None:

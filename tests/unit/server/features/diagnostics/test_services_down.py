@@ -19,6 +19,7 @@ LOST = "error", "There is no usable instance of web, because the instances have 
 CRASHED = "error", "There is no instance of web, because the last one has crashed"
 OUT_OF_USE = "warning", "There is no usable instance of web, because the instances are starting"
 SUSPECT = "error", "Only suspect instances of web are left"
+IMPAIRED = "warning", "The state of web is degraded. Instance 2 on web.invalid is suspect"
 PARTLY_SILENT = "warning", "Most instances of web, or of its main version, are suspect"
 
 
@@ -111,11 +112,11 @@ async def test_history_explains_a_silence_and_its_eviction(server: LocalServer) 
 
 
 @pytest.mark.parametrize(
-    ("heard", "silent", "is_degraded"),
+    ("heard", "silent", "are_needed"),
     [("1", "1", False), ("1", "11", True), ("22", "1", True), ("1", "22", False)],
 )
-async def test_service_that_needs_silent_instances_is_degraded(
-    server: LocalServer, heard: str, silent: str, is_degraded: bool
+async def test_problem_says_whether_the_silent_instances_are_needed(
+    server: LocalServer, heard: str, silent: str, are_needed: bool
 ) -> None:
     await server.request("/api/v1/splits/web", method="PUT", json={"shares": {"1": 95, "2": 5}})
     for port, version in enumerate(heard + silent, 1):
@@ -123,7 +124,7 @@ async def test_service_that_needs_silent_instances_is_degraded(
         await server.registry.register(instance, ttl_ms=600_000 if port > len(heard) else 0)
     sessions = server.node.catalog.sessions
     await server.registry.write([Suspect(each.id, each.attachment) for each in sessions])
-    await expect(server, *[PARTLY_SILENT] * is_degraded)
+    await expect(server, PARTLY_SILENT if are_needed else IMPAIRED)
 
 
 @pytest.mark.parametrize(

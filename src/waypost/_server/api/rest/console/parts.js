@@ -26,20 +26,23 @@ export function reasonOf({ silence, heard_ms, why }) {
   return [t(`${cause}, silent since ${since}`, `${cause}，自 ${since} 起失联`), why].filter(Boolean).join("; ");
 }
 // Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
-export function toneOf({ state, cause, pickable, min_instances, by_health: counts, traffic }) {
+export function toneOf({ state, cause, pickable, by_health: counts, traffic }) {
   if (state === "absent") return "soft";
-  const hasFault = counts.critical || counts.suspect || counts.warning || pickable < min_instances;
+  const hasFault = state === "degraded" || counts.warning;
   return !pickable || cause ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
 }
 /** Returns the reason why a service lacks instances or serves no calls, or "". */
-export function causeText({ cause, pickable, min_instances: minimum }) {
+export function causeText({ state, cause, pickable, min_instances: minimum }) {
+  if (cause === "instance") return t("an instance fails calls", "有实例调用失败");
+  if (cause === "slow") return t("an instance is slow", "有实例响应缓慢");
   if (cause === "unreachable") return t("cannot connect", "无法连接");
   if (cause === "rejecting") return t("rejects every call", "拒绝所有调用");
   if (cause === "failing") return t("calls fail", "调用失败");
   if (cause === "crashed") return t("The last instance crashed.", "最后一个实例已崩溃。");
   if (cause === "called") return t("Called, but no instances.", "仍有调用，但没有任何实例。");
   if (cause === "declared") return t("Declared, but no instances.", "已声明，但没有任何实例。");
-  return pickable < minimum ? t(`Below its minimum of ${minimum}.`, `低于声明的最少实例数 ${minimum}。`) : "";
+  if (pickable < minimum) return t(`Below its minimum of ${minimum}.`, `低于声明的最少实例数 ${minimum}。`);
+  return state === "degraded" ? t("an instance has failed", "有实例故障") : "";
 }
 /** Like `toneOf`, but only reported calls can make a service green. */
 export const serviceTone = (health) => (toneOf(health) === "good" && !health.traffic ? "soft.unmeasured" : toneOf(health));

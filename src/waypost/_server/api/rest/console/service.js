@@ -97,7 +97,7 @@ function declarationLine({ min_instances, source, automatic, rollout, calls }) {
 
 /** Explains why a service lacks instances or serves no calls. */
 function explanation({ health, crashed_id }) {
-  const text = health.pickable && health.cause ? t(health.why, `${causeText(health)}。${health.why}`) : causeText(health);
+  const text = health.pickable && (health.cause || health.faulty.length) ? t(health.why, `${causeText(health)}。${health.why}`) : causeText(health);
   const last = crashed_id && [" ", instanceLink({ service: health.service, id: crashed_id })];
   return text && h(`p.verdict.${toneOf(health)}`, badge(health.state), text, last);
 }

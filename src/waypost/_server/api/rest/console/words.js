@@ -11,6 +11,7 @@ const STATES = {
   draining: "摘流中",
   suspect: "疑似失联",
   removed: "已移除",
+  registered: "已注册",
   degraded: "部分可用",
   down: "不可用",
   running: "进行中",

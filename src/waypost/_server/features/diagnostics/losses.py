@@ -1,0 +1,90 @@
+"""Remember the instances that have crashed recently, which the catalog no longer has.
+
+Every node derives them from the log, so a node that starts from a snapshot misses earlier crashes.
+"""
+
+from typing import Final, NamedTuple
+
+from waypost._server.catalog.state import Applied
+from waypost._server.features.diagnostics.failures import located
+from waypost._server.registry.node import Node
+from waypost._server.runtime.problems import NAMES_MAX
+from waypost.model import InstanceId, Record, Revision, ServiceName
+
+LOST_MS: Final = 5 * 60_000
+"""How long a crash is shown without a replacement. The service may no longer need the instance."""
+_LOOP_CRASHES: Final = 3
+"""The number of crashes on one machine, each after a restart, that makes a crash loop."""
+STABLE_MS: Final = 60_000
+"""The time without a crash after which a crash loop has ended."""
+_SERVICES_MAX: Final = 1_000
+"""The number of services whose crashes are retained. No quota bounds removed instances."""
+
+
+class _Loss(NamedTuple):
+    id: InstanceId
+    host: str
+    label: str
+    why: str
+    at_ms: int
+    left: int
+    """The number of instances that the service had without this one."""
+    repeats: int
+
+
+class Losses:
+    """The latest crashes of each service."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._losses: dict[ServiceName, list[_Loss]] = {}
+        node.observers.on_applied.append(self._note_crashes)
+
+    def _note_crashes(self, _: Revision, applied: Applied) -> None:
+        for record in applied.crashed:
+            self._add(record, record.why, self._count(record.instance.service))
+        for record, _incarnation in applied.superseded:
+            if record.suspect:  # The process has restarted before its eviction.
+                self._add(record, "connection lost", -1)
+        for name in applied.changed if self._losses else ():
+            if name in self._losses:
+                # A replaced instance must not be missed again when the service is scaled down.
+                count = self._count(name)
+                self._losses[name] = [
+                    each._replace(left=-1) if count > each.left else each
+                    for each in self._losses[name]
+                ]
+
+    def _count(self, name: ServiceName) -> int:
+        return len(self._node.catalog.service(name) or ())
+
+    def _add(self, record: Record, why: str, left: int) -> None:
+        catalog, instance = self._node.catalog, record.instance
+        rule = catalog.routing(instance.service)
+        if rule and not rule.accepts(instance.version):
+            return  # The rollout reports this crash, and the instance needs no replacement.
+        losses = self._recent(instance.service, catalog.now_ms)
+        restarted = [each for each in losses if each.host == instance.host and each.left < 0]
+        repeats = 1 + max((each.repeats for each in restarted), default=0)
+        loss = _Loss(
+            instance.id, instance.host, located(instance), why, catalog.now_ms, left, repeats
+        )
+        self._losses.pop(instance.service, None)
+        others = [each for each in losses if each not in restarted]
+        self._losses[instance.service] = [*others, loss][-NAMES_MAX:]
+        if len(self._losses) > _SERVICES_MAX:
+            del self._losses[next(iter(self._losses))]
+
+    def _recent(self, name: ServiceName, now_ms: int) -> list[_Loss]:
+        return [each for each in self._losses.get(name, ()) if now_ms - each.at_ms < LOST_MS]
+
+    def notes(self, name: ServiceName) -> dict[InstanceId, str]:
+        """Return a sentence for each instance that keeps crashing, or has not been replaced."""
+        now_ms, notes = self._node.writes.cluster_ms(self._node.clock()), dict[InstanceId, str]()
+        for each in self._recent(name, now_ms):
+            is_missing = each.left >= 0
+            if each.repeats >= _LOOP_CRASHES and (is_missing or now_ms - each.at_ms < STABLE_MS):
+                notes[each.id] = f"{each.label} keeps crashing ({each.why.rstrip('.')})."
+            elif is_missing:
+                notes[each.id] = f"{each.label} was lost ({each.why.rstrip('.')})."
+        return notes

@@ -1,0 +1,144 @@
+"""Turn the states of the services into problems, and list the root causes first."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.problems import NodeProblem, Severity
+from waypost._protocol.statuses import CONNECT, NO_INSTANCE
+from waypost._server.features.diagnostics.failures import explain_dependencies
+from waypost._server.features.diagnostics.states import Judgment, Reason
+from waypost._server.features.traffic.reports import Traffic
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import Steps
+from waypost._server.runtime.problems import Shows, per_service
+from waypost.model import ServiceName
+
+_MESSAGES: Final[dict[Reason, str]] = {
+    "crashed": (
+        "There is no instance of {0}, because the last one has crashed or expired. Start one, or "
+        "run 'waypost deregister {1}' if the service is retired."
+    ),
+    "declared": (
+        "There is no instance of {0}, which the configuration declares. Start an instance, or "
+        "remove the declaration."
+    ),
+    "called": (
+        "There is no instance of {0}, which clients are calling. Start an instance, or correct the "
+        "name in the callers."
+    ),
+    "lost": (
+        "There is no usable instance of {0}, because the instances have expired or are critical."
+    ),
+    "suspect": "Only suspect instances of {0} are left, which consumers still call.",
+    "out of use": (
+        "There is no usable instance of {0}, because the instances are starting or were taken out "
+        "of use."
+    ),
+    "bad calls": "Not all instances of {0} serve their calls.",
+    "too few": "There are fewer usable instances of {0} than the configuration declares.",
+    "partly silent": "Most instances of {0}, or of its main version, are suspect.",
+    "impaired": "The state of {0} is degraded.",
+}
+_CALL_ERRORS: Final = {
+    "": "",
+    CONNECT: " The callers cannot connect.",
+    NO_INSTANCE: " The callers find no instance.",
+}
+_DEGRADED: Final = ("bad calls", "too few", "partly silent", "impaired")
+_ERRORS: Final = ("crashed", "declared", "lost", "suspect", "bad calls")
+"""The reasons that are errors. A called service is not, because any client can invent a name."""
+_DEPTH_MAX: Final = 8
+"""The longest chain of failing services that is ordered. The limit also ends a cycle."""
+
+
+class ServiceProblems:
+    """The services that are down or degraded, and the dependencies among them."""
+
+    def __init__(self, node: Node, traffic: Traffic) -> None:
+        self._node, self._traffic = node, traffic
+        self.judgments: dict[ServiceName, Judgment] = {}
+        self.dependencies: dict[ServiceName, list[ServiceName]] = {}
+        """The failing services that each of these services has recently called."""
+        self._depths: dict[ServiceName, int] = {}
+        node.problems.add_filtered(self._problems)
+
+    def depth_of(self, name: ServiceName) -> int:
+        """Return the length of the longest chain of failing services on which a service depends."""
+        return self._depths.get(name, 0)
+
+    def update_dependencies(self) -> Steps[None]:
+        """Find the failing dependencies, from the names under which consumers report."""
+        found = defaultdict[ServiceName, set[ServiceName]](set)
+        for name, judgment in list(self.judgments.items()):
+            # Callers avoid an unusable instance, so it does not explain their failures.
+            if judgment.health.cause or not judgment.health.pickable:
+                for consumer, identity in self._traffic.instance_calls.callers(name):
+                    # A separate proxy has a name of its own, but shares the service's identity.
+                    is_known = consumer in self.judgments or self._node.catalog.service(consumer)
+                    caller = consumer if is_known else identity
+                    if caller != name and caller in self.judgments:
+                        found[caller].add(name)
+            yield
+        depths = dict[ServiceName, int]()
+        for _ in range(_DEPTH_MAX):
+            before, depths = depths, {}
+            for caller, names in found.items():
+                depths[caller] = 1 + max(before.get(name, 0) for name in names)
+                yield
+        self.dependencies = {caller: sorted(names) for caller, names in found.items()}
+        self._depths = depths
+
+    def _problems(self, shows: Shows, with_private: bool) -> list[NodeProblem]:
+        failing = self._traffic.call_health.failing
+        causes = {each for name in failing for each in self.dependencies.get(name, ())}
+        problems = [*self._of_states(shows), *self._of_calls(shows, with_private)]
+        explained = set[ServiceName]()
+        for at, problem in enumerate(problems):
+            name = problem.service
+            if name in explained or name not in self.judgments or self._node.is_cut_off:
+                continue
+            explained.add(name)
+            judgment = self.judgments[name]
+            parts = [problem.message, judgment.details]
+            if with_private:
+                parts.append(judgment.blocked and f"Check the network from {judgment.blocked}.")
+                parts.append(
+                    explain_dependencies([*filter(shows, self.dependencies.get(name, ()))])
+                )
+            # As a warning, a root cause would be listed after the errors of its callers.
+            severity = "error" if name in causes else problem.severity
+            problems[at] = replace(
+                problem, message=" ".join(filter(None, parts)), severity=severity
+            )
+        return sorted(problems, key=lambda each: (not each.service, self.depth_of(each.service)))
+
+    def _of_states(self, shows: Shows) -> Iterator[NodeProblem]:
+        if self._node.is_cut_off:
+            return
+        by_reason = defaultdict[Reason | None, dict[ServiceName, str]](dict)
+        for name, judgment in self.judgments.items():
+            is_covered = judgment.health.pickable and name in self._traffic.call_health.failing
+            if shows(name) and not is_covered:
+                by_reason[judgment.reason][name] = ""
+        for reason, message in _MESSAGES.items():
+            kind = "ServiceDegraded" if reason in _DEGRADED else "ServiceDown"
+            severity: Severity = "error" if reason in _ERRORS else "warning"
+            yield from per_service(
+                kind, severity, reason, message, by_reason[reason], self.depth_of
+            )
+
+    def _of_calls(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
+        notes = {
+            service: f"(reported by {identity})" if with_private and identity else ""
+            for service, identity in self._traffic.call_health.failing.items()
+            if shows(service)
+        }
+        message = "The calls to {0} fail."
+        for problem in per_service("CallsFailing", "error", "", message, notes, self.depth_of):
+            now = self._traffic.store.summary(problem.service)
+            status = now.main_error if now else ""
+            cause = _CALL_ERRORS.get(status, f" The most frequent error is {status}.")
+            yield replace(problem, message=problem.message + cause)

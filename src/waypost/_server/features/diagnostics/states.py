@@ -1,0 +1,231 @@
+"""Decide the state of a service.
+
+``ServiceStates.judge`` is the only source of the state in the lists, the console, the problems, the
+metrics and the alerts. The state is only displayed, and never decides who gets calls.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._protocol.diagnostics import Cause, ServiceHealth, ServiceState
+from waypost._protocol.health_checks import MAINTENANCES
+from waypost._protocol.json_views import reason_of
+from waypost._server.catalog.eviction import Census
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Applied
+from waypost._server.catalog.tables.services import key_of
+from waypost._server.features.diagnostics.call_faults import CallFaults
+from waypost._server.features.diagnostics.failures import explain, explain_fault, located
+from waypost._server.features.diagnostics.losses import Losses
+from waypost._server.features.diagnostics.missing import MissingServices
+from waypost._server.features.traffic.instance_calls import InstanceFault
+from waypost._server.features.traffic.reports import Traffic
+from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import Steps
+from waypost.model import (
+    Instance,
+    InstanceId,
+    Record,
+    Revision,
+    ServiceName,
+    is_drained,
+    is_pickable,
+    is_resolvable,
+)
+
+Reason = Literal[
+    "crashed", "declared", "called", "lost", "suspect", "out of use",
+    "bad calls", "too few", "partly silent", "impaired",
+]  # fmt: skip
+"""Why a service is down (first line) or degraded (second line)."""
+_NAMED_MAX: Final = 3
+"""The number of instances that an explanation names, which keeps it on a few lines."""
+
+
+class Judgment(NamedTuple):
+    """The state of a service, with the parts of its problem."""
+
+    health: ServiceHealth
+    reason: Reason | None
+    details: str
+    """Sentences that name the faulty instances, and explain the failing calls."""
+    blocked: str = ""
+    """The machines whose callers get no response. Only operators may see them."""
+
+
+class _Instances(msgspec.Struct, gc=False):
+    """The part of a service's state that changes only with the catalog."""
+
+    health: ServiceHealth
+    revisions: tuple[Revision | None, Revision]
+    failed: dict[InstanceId, str] = {}
+    """A sentence for each of the first few instances that are critical or suspect."""
+    is_checked: bool = False
+    has_suspects: bool = False
+    needs_suspects: bool = False
+    has_failures: bool = False
+
+
+class ServiceStates:
+    """Combines the catalog, the recent crashes and the reported calls."""
+
+    def __init__(
+        self, node: Node, missing: MissingServices, traffic: Traffic, faults: CallFaults
+    ) -> None:
+        self._node, self._missing, self._traffic, self._faults = node, missing, traffic, faults
+        self._losses = Losses(node)
+        self._cache: dict[ServiceName, _Instances] = {}
+        self._evicted_from: set[ServiceName] = set()
+        """The services in which a usable instance has crashed, until another one is found."""
+        node.observers.on_services_changed.append(self._forget)
+        node.observers.on_applied.append(self._note_removals)
+
+    def _forget(self, names: Iterable[ServiceName]) -> None:
+        for name in names:
+            self._cache.pop(name, None)
+            if name not in self._node.catalog.services.by_name:
+                self._evicted_from.discard(name)
+
+    def _note_removals(self, _: Revision, applied: Applied) -> None:
+        calls, registered = self._traffic.instance_calls, self._node.catalog.services.by_name
+        for record in applied.crashed:
+            if is_resolvable(record) and record.instance.service in registered:
+                self._evicted_from.add(record.instance.service)
+        for record, _incarnation in applied.superseded:
+            calls.forget(*key_of(record))
+        for name, kind, _, row in applied.entry.changes if calls.unusual else ():
+            if kind == "down" and name in calls.unusual:
+                calls.forget(name, unpack(row).instance.id)
+
+    def candidates(self) -> set[ServiceName]:
+        """Return the services and lanes that may get a problem without a change to the catalog."""
+        return {*self._faults.candidates(), *self._missing.causes()}
+
+    def judge(self, name: ServiceName) -> Steps[Judgment]:
+        """Return the state of a service or lane."""
+        instances, catalog = (yield from self._instances(name)), self._node.catalog
+        declared = catalog.declarations.services.get(name)
+        minimum = declared.min_instances if declared else None
+        health = replace(instances.health, min_instances=minimum, lanes=catalog.lanes(name))
+        notes = self._losses.notes(name) | instances.failed
+        reason: Reason | None
+        state: ServiceState
+        cause: Cause | None
+        advice = blocked = ""
+        if not health.pickable:
+            cause = missing = self._missing.cause_of(name)
+            reason = self._why_unusable(name, instances) if health.instances else missing
+            state = "down" if reason else "absent"
+        else:
+            faults = yield from self._instance_faults(name)
+            notes = {each.id: explain_fault(each, fault) for each, fault in faults} | notes
+            blocked = next((fault.detail for _, fault in faults if fault.kind == "blocked"), "")
+            kinds = Counter(fault.kind for _, fault in faults)
+            cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")
+            if cause in (None, "failing") and faults:
+                cause, advice = _cause_of(kinds["failing"], kinds["blocked"], health.pickable), ""
+            if kinds["failing"] or kinds["blocked"] or name in self._traffic.call_health.failing:
+                reason = "bad calls"
+            elif health.pickable < (minimum or 0):
+                reason = "too few"
+            elif instances.needs_suspects:
+                reason = "partly silent"
+            else:
+                reason = "impaired" if cause or notes else None
+            is_proven = instances.is_checked or self._traffic.instance_calls.has_answered(name)
+            state = "degraded" if reason else "healthy" if is_proven else "registered"
+        named = list(notes)[:_NAMED_MAX] if reason else []
+        more = "Further instances are affected." if named and len(notes) > len(named) else ""
+        details = _joined(*(notes[each] for each in named), more, advice)
+        health = replace(health, state=state, cause=cause, faulty=tuple(named))
+        crash = self._missing.crash_of(name)
+        why = _joined(explain(health, crash), "" if crash and named == [crash.id] else details)
+        return Judgment(replace(health, why=why), reason, details, blocked)
+
+    def _why_unusable(self, name: ServiceName, instances: _Instances) -> Reason:
+        if instances.has_suspects:
+            return "suspect"
+        has_expired = name in self._evicted_from or self._missing.crash_of(name) is not None
+        return "lost" if has_expired or instances.has_failures else "out of use"
+
+    def _instance_faults(self, name: ServiceName) -> Steps[list[tuple[Instance, InstanceFault]]]:
+        """Return the faults of the instances that should get calls."""
+        found, faults = [], (yield from self._traffic.instance_calls.faults(name))
+        for instance_id in sorted(faults):
+            record = self._node.catalog.find(name, instance_id)
+            if record and is_pickable(record) and not self._is_rejected(record):
+                found.append((record.instance, faults[instance_id]))
+            yield
+        return found
+
+    def _is_rejected(self, record: Record) -> bool:
+        rule = self._node.catalog.routing(record.instance.service)
+        return rule is not None and rule.verdict_on(record.instance.version) == "rejected"
+
+    def _revisions(self, name: ServiceName) -> tuple[Revision | None, Revision]:
+        catalog = self._node.catalog
+        return catalog.service_revision(name), catalog.checks.revision_of(name)
+
+    def _instances(self, name: ServiceName) -> Steps[_Instances]:
+        catalog, revisions = self._node.catalog, self._revisions(name)
+        if (cached := self._cache.get(name)) is not None and cached.revisions == revisions:
+            return cached
+        found = _Instances(ServiceHealth(name, 0, 0, {}), revisions)
+        pickable, counts, versions = 0, Counter[str](), Counter[str]()
+        for record in catalog.records(name):
+            counts["suspect" if record.suspect else record.health] += 1
+            versions[record.instance.version] += 1
+            if is_pickable(record):
+                pickable += 1
+                found.is_checked = found.is_checked or bool(catalog.checks.own(key_of(record)))
+            elif is_resolvable(record) or self._has_failed(record):
+                found.has_failures = True
+                found.has_suspects |= is_resolvable(record)
+                if len(found.failed) <= _NAMED_MAX and not self._is_rejected(record):
+                    word, why = "suspect" if record.suspect else "critical", reason_of(record)
+                    note = f"{located(record.instance)} is {word}{why and f' ({why})'}."
+                    found.failed[record.instance.id] = note
+            yield
+        found.needs_suspects = found.has_suspects and (yield from self._needs_silent(name))
+        common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
+        found.health = ServiceHealth(name, counts.total(), pickable, dict(counts), versions=common)
+        if counts and self._revisions(name) == revisions:
+            self._cache[name] = found
+            if pickable or found.has_suspects:
+                self._evicted_from.discard(name)
+        return found
+
+    def _needs_silent(self, name: ServiceName) -> Steps[bool]:
+        """Return True if a service has a silent instance that its heard ones cannot replace."""
+        catalog = self._node.catalog
+        census, silent_by_version = Census(catalog.routing(name)), dict[str, Record]()
+        for record in catalog.records(name):
+            census.add(record)
+            if record.suspect and is_resolvable(record):
+                silent_by_version[record.instance.version] = record
+            yield
+        return not all(
+            census.is_half_heard(each) or census.has_heard_larger_share(each)
+            for each in silent_by_version.values()
+        )
+
+    def _has_failed(self, record: Record) -> bool:
+        if record.health != "critical" or is_drained(record):
+            return False
+        table = self._node.catalog.checks
+        checks = (*table.own(key_of(record)), *table.of_node(record.instance.node))
+        return not any(each.check.id.startswith(MAINTENANCES) for each in checks)
+
+
+def _cause_of(failing: int, blocked: int, usable: int) -> Cause:
+    if failing >= usable:
+        return "failing"
+    return "instance" if failing or blocked else "slow"
+
+
+def _joined(*sentences: str) -> str:
+    return " ".join(filter(None, sentences))

@@ -1,0 +1,291 @@
+"""Find the instances that fail most of their attempts, or are much slower than the others.
+
+Callers eject such an instance after a few attempts, and their retries hide the failures. An
+instance is therefore judged by its latest attempts, and not by a window of time. The fault ends
+when attempts succeed again, when the instance restarts, or after ``RETAINED_S`` without attempts.
+
+The callers and the provider are judged separately, because both may report the same attempt.
+Times are in seconds, on a clock that never jumps.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from math import inf
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from waypost._protocol.statuses import CANCELED, CONNECT, FAILURES, TIMEOUT, UNKNOWN
+from waypost._protocol.traffic import (
+    BUCKETS,
+    OVERDUE_S,
+    REPORT_S,
+    Counts,
+    InstanceCounts,
+    bucket_of,
+    upper_bound_s,
+)
+from waypost._server.features.traffic.store import ROWS_MAX, Reporter
+from waypost._server.runtime.chunking import Steps
+from waypost._server.tenants import SharedLimit
+from waypost.model import InstanceId, ServiceName
+
+RETAINED_S: Final = 330.0
+"""How long attempts count. Callers try an ejected instance again within five minutes."""
+_EVIDENCE: Final = 3
+"""The number of attempts that shows a fault or a repair. Callers eject after three failures."""
+_UNANSWERED_MIN: Final = 2
+"""The same number for attempts without a response. Two failed connections cause an ejection."""
+_LATEST: Final = 5
+"""The number of attempts of which most must fail. With fewer, the state would often change."""
+_OTHERS_MIN: Final = 10
+"""The number of attempts on other instances that a comparison needs, and of retained periods."""
+_SILENT_S: Final = 1.5 * REPORT_S
+"""The time within which every process that still calls an instance reports on it."""
+_SLOWER_BUCKETS: Final = 7
+"""How much slower than the others a slow instance is. Seven buckets are a factor of five."""
+_SLOW_BUCKET: Final = bucket_of(100_000_000)
+"""The latency below which no instance is slow, because a busy machine adds that much."""
+_OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 1_000_000_000)
+_MACHINES_MAX: Final = 5
+"""The number of callers' machines without a response that are retained for an instance."""
+_CALLERS_MAX: Final = 100
+"""The number of callers that are retained for a service. Any client can invent their names."""
+_UNANSWERED: Final = (CONNECT, TIMEOUT, CANCELED)
+
+
+class InstanceFault(NamedTuple):
+    """The fault that the attempts on an instance show."""
+
+    kind: Literal["failing", "blocked", "slow"]
+    """A ``blocked`` instance serves the callers on some machines, but not on others."""
+    detail: str
+    """The status of the failures, the machines of the blocked callers, or the latency."""
+
+
+class _Period(msgspec.Struct, gc=False):
+    began_s: float
+    answered: int = 0
+    failed: int = 0
+    quickest: int = BUCKETS
+    median: int = -1
+    """The highest median of the reports as a latency bucket, or -1 if no attempt was timed."""
+
+
+class _Attempts(msgspec.Struct, gc=False):
+    """The latest attempts on one instance, as its callers or its provider report them."""
+
+    owner: str
+    periods: list[_Period] = []
+    status: str = UNKNOWN
+    answered_s: float = -inf
+    total_at_answer: int = 0
+    """The service's total of attempts at the time of this instance's latest success."""
+    unanswered: dict[str, tuple[int, float]] = {}
+    """The number and the time of each machine's attempts without a response."""
+
+    def add(self, counts: Counts, failed: int, machine: str, now_s: float) -> None:
+        periods, answered = self.periods, counts.requests - counts.errors
+        if not periods or now_s - periods[-1].began_s >= REPORT_S / 2:
+            periods.append(_Period(now_s))
+            del periods[:-_OTHERS_MIN]
+        period = periods[-1]
+        period.answered += answered
+        period.failed += failed
+        if counts.latency:
+            period.quickest = min(period.quickest, *counts.latency)
+            period.median = max(period.median, counts.quantile_bucket(0.5) or 0)
+        if answered:
+            self.answered_s = now_s
+            self.unanswered.pop(machine, None)
+        if failed:
+            statuses = sorted(FAILURES.intersection(counts.statuses))
+            unlabeled = UNKNOWN if counts.errors else TIMEOUT
+            self.status = max(statuses, key=counts.statuses.__getitem__, default=unlabeled)
+            if machine and self.status in _UNANSWERED:
+                before, _ = self.unanswered.pop(machine, (0, 0))
+                self.unanswered[machine] = before + failed, now_s
+                if len(self.unanswered) > _MACHINES_MAX:
+                    del self.unanswered[next(iter(self.unanswered))]
+
+    def mostly_fail(self) -> bool:
+        answered = failed = 0
+        for period in reversed(self.periods):
+            is_old = self.periods[-1].began_s - period.began_s > _SILENT_S
+            if (is_old and answered + failed >= _LATEST) or (answered >= _EVIDENCE and not failed):
+                break
+            answered, failed = answered + period.answered, failed + period.failed
+        return failed >= _EVIDENCE and failed > answered
+
+    def end_in_failures(self, total: int, reported_s: float) -> bool:
+        """Return True if the instance has failed, and has served no call in the later reports.
+
+        The report with the failures also has the successes from before the fault.
+        """
+        failed = 0
+        for period in reversed(self.periods):
+            failed += period.failed
+            if period.answered:
+                break
+        is_avoided = total - self.total_at_answer >= _OTHERS_MIN
+        return (
+            failed >= (_UNANSWERED_MIN if self.status in _UNANSWERED else _EVIDENCE)
+            and reported_s - self.answered_s > _SILENT_S
+            and (is_avoided or not self.periods[-1].answered)
+        )
+
+    def blocked_machines(self, reported_s: float) -> list[str]:
+        return sorted(
+            machine
+            for machine, (count, at_s) in self.unanswered.items()
+            if count >= _UNANSWERED_MIN and _SILENT_S < reported_s - at_s < RETAINED_S
+        )
+
+    def quickest(self) -> int:
+        """Return the lowest latency bucket of the latest responses, or -1 if there are too few."""
+        count, bucket = 0, BUCKETS
+        for period in reversed(self.periods):
+            if period.median >= 0:
+                count, bucket = count + period.answered, min(bucket, period.quickest)
+            if count >= _EVIDENCE:
+                return bucket
+        return -1
+
+
+class _Side(msgspec.Struct, gc=False):
+    """The attempts on a service that either its callers or its providers report."""
+
+    instances: dict[InstanceId, _Attempts] = {}
+    total: int = 0
+    reported_s: float = -inf
+
+    def faults(self) -> Steps[dict[InstanceId, InstanceFault]]:
+        faults, quickest = dict[InstanceId, InstanceFault](), dict[InstanceId, int]()
+        for instance_id, each in list(self.instances.items()):
+            if each.mostly_fail() or each.end_in_failures(self.total, self.reported_s):
+                faults[instance_id] = InstanceFault("failing", each.status)
+            elif machines := each.blocked_machines(self.reported_s):
+                faults[instance_id] = InstanceFault("blocked", ", ".join(machines))
+            else:
+                quickest[instance_id] = each.quickest()
+            yield
+        best = min((bucket for bucket in quickest.values() if bucket >= 0), default=BUCKETS)
+        limit = max(_SLOW_BUCKET, best + _SLOWER_BUCKETS)
+        if slow := {key: bucket for key, bucket in quickest.items() if bucket >= limit}:
+            usual = yield from self._usual_latency(quickest.keys() - slow.keys())
+            for instance_id, bucket in slow.items():
+                if usual is not None and bucket >= usual + _SLOWER_BUCKETS:
+                    latency = f"{upper_bound_s(bucket - 1) * 1000:.0f} ms"
+                    faults[instance_id] = InstanceFault("slow", latency)
+        return faults
+
+    def _usual_latency(self, ids: set[InstanceId]) -> Steps[int | None]:
+        """Return a bucket that these instances rarely exceed, or None if they have few calls."""
+        responses = Counter[int]()
+        for attempts in filter(None, map(self.instances.get, ids)):
+            for period in attempts.periods:
+                if period.median >= 0:
+                    responses[period.median] += period.answered
+            yield
+        if responses.total() < _OTHERS_MIN:
+            return None
+        # With a lower quantile, a few calls to a slow route would make an instance seem slow.
+        return Counts(latency=responses).quantile_bucket(0.95)
+
+
+class _Service(msgspec.Struct, gc=False):
+    sides: tuple[_Side, _Side]
+    """The providers' side, followed by the callers' side."""
+    callers: dict[tuple[str, str], float] = {}
+    """The time of the latest report of each consumer name and identity."""
+    answered_s: float = -inf
+    long_call_s: float = -inf
+    """The time of the latest success that was overdue. Long calls are then no sign of a hang."""
+
+
+class InstanceCalls:
+    """The latest attempts on all instances, and the callers of each service."""
+
+    def __init__(self) -> None:
+        self.unusual: dict[ServiceName, float] = {}
+        """The services that may have a fault, with the time of their latest bad or slow attempt."""
+        self._services: dict[ServiceName, _Service] = {}
+        self._limit = SharedLimit(2 * ROWS_MAX)
+        self._expired_s = -inf
+
+    def add(
+        self, reporter: Reporter, name: ServiceName, rows: list[InstanceCounts], now_s: float
+    ) -> None:
+        """Add the attempts of a validated report."""
+        service = self._services.get(name)
+        if service is None:
+            service = self._services[name] = _Service((_Side(), _Side()))
+        is_caller, caller = reporter.source != "provider", (reporter.consumer, reporter.identity)
+        if is_caller and (len(service.callers) < _CALLERS_MAX or caller in service.callers):
+            service.callers[caller] = now_s
+        side = service.sides[is_caller]
+        side.reported_s = now_s
+        side.total += sum(row.counts.requests for row in rows)
+        for row in rows:
+            counts = row.counts
+            slowest = max(counts.latency, default=-1)
+            if counts.errors or counts.client_errors or counts.overdue or slowest >= _SLOW_BUCKET:
+                self.unusual[name] = now_s
+            if is_answered := counts.requests > counts.errors:
+                service.answered_s = now_s
+            if slowest >= _OVERDUE_BUCKET:
+                service.long_call_s = now_s
+            hung = counts.overdue if now_s - service.long_call_s > RETAINED_S else 0
+            if not row.id or row.is_marked or not (counts.requests or hung):
+                continue
+            if row.id not in side.instances and self._limit.take(reporter.identity):
+                side.instances[row.id] = _Attempts(reporter.identity)
+            if (attempts := side.instances.get(row.id)) is not None:
+                machine = reporter.machine if is_caller else ""
+                # An overdue attempt may also be among the errors.
+                attempts.add(counts, max(counts.errors, hung), machine, now_s)
+                if is_answered:
+                    attempts.total_at_answer = side.total
+
+    def faults(self, name: ServiceName) -> Steps[dict[InstanceId, InstanceFault]]:
+        """Return the faults of a service's instances. A failure precedes any other fault."""
+        if name not in self.unusual:
+            return {}
+        providers, callers = self._services[name].sides
+        served, called = (yield from providers.faults()), (yield from callers.faults())
+        return served | called | {key: e for key, e in served.items() if e.kind == "failing"}
+
+    def has_answered(self, name: ServiceName) -> bool:
+        """Return True if a recent attempt on a service has succeeded."""
+        service = self._services.get(name)
+        return service is not None and service.answered_s > self._expired_s
+
+    def callers(self, name: ServiceName) -> Mapping[tuple[str, str], float]:
+        """Return the consumer name and the identity of each recent caller of a service."""
+        return self._services[name].callers if name in self._services else {}
+
+    def forget(self, name: ServiceName, instance_id: InstanceId) -> None:
+        """Forget the attempts on an instance whose process has ended."""
+        for side in self._services[name].sides if name in self._services else ():
+            if (attempts := side.instances.pop(instance_id, None)) is not None:
+                self._limit.add(attempts.owner, -1)
+
+    def expire(self, now_s: float) -> Steps[None]:
+        """Forget the reports that are too old. Most calls return at once, to save CPU time."""
+        if now_s - RETAINED_S < self._expired_s + 2 * REPORT_S:
+            return
+        since_s = self._expired_s = now_s - RETAINED_S
+        for name, service in list(self._services.items()):
+            for side in service.sides:
+                for instance_id in list(side.instances):
+                    attempts = side.instances.get(instance_id)
+                    if attempts is not None and attempts.periods[-1].began_s < since_s:
+                        self._limit.add(side.instances.pop(instance_id).owner, -1)
+                    yield
+            service.callers = {key: at_s for key, at_s in service.callers.items() if at_s > since_s}
+            is_idle = not any(side.instances or side.reported_s > since_s for side in service.sides)
+            if is_idle or self.unusual.get(name, inf) < since_s:
+                self.unusual.pop(name, None)
+            if is_idle:
+                del self._services[name]
+            yield

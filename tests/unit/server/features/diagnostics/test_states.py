@@ -1,0 +1,112 @@
+"""Every display shows the same state, and a problem names the faulty instance."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.support.clusters import Cluster
+from tests.support.nodes import LocalServer, running_server
+from waypost._protocol.commands import Deregister, PutCheck
+from waypost._protocol.health_checks import Check
+from waypost._protocol.tally import Tally
+from waypost._server.features.diagnostics.losses import LOST_MS, STABLE_MS
+
+pytestmark = pytest.mark.virtual_time
+
+
+def report(server: LocalServer, service: str, consumer: str = "shop", **statuses: str) -> None:
+    """Report three attempts on each instance. No call fails in the end."""
+    tally = Tally()
+    for instance_id, status in statuses.items():
+        tally.add(service, instance_id, "", status, None, 3)
+    server.features.traffic.report("", *tally.take_reports("python", consumer, 1))
+
+
+async def state(server: LocalServer) -> str:
+    """Return the state of web, on which the displays must agree after the next survey."""
+    await asyncio.sleep(3)
+    details = await server.features.diagnostics.details("web")
+    shown = details.health.state
+    metrics = (await server.request("/metrics")).text
+    assert f'waypost_service_state{{service="web",state="{shown}"}} 1' in metrics
+    assert bool(details.problems) == (shown in ("degraded", "down"))
+    return shown
+
+
+@pytest.mark.parametrize("proof", ["check", "call"])
+async def test_service_is_only_registered_without_proof(proof: str) -> None:
+    async with running_server() as server:
+        await server.register("web", "a")
+        await server.register("web", "b", health="starting")
+        assert await state(server) == "registered"
+        if proof == "call":
+            report(server, "web", a="")
+        else:
+            check = Check("own", "", kind="manual")
+            await server.registry.write([PutCheck("web", "a", "", check, "passing")])
+        assert await state(server) == "healthy"
+
+
+async def test_every_node_names_a_failing_instance_until_it_restarts(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        first = cluster.up["a"]
+        for name in "ab":
+            await first.register("web", name, node=f"machine-{name}")
+        report(first, "web", a="", b="500")
+        await asyncio.sleep(3)
+        for server in cluster.up.values():
+            (problem,) = server.node.problems.of_service("web", with_private=False)
+            assert problem.is_failure
+            assert "Instance b on machine-b fails most of its calls (status 500)" in problem.message
+
+        await first.registry.write([Deregister("web", "b")])
+        await first.register("web", "b")
+        await asyncio.sleep(3)
+        for server in cluster.up.values():
+            assert not server.node.problems.of_service("web", with_private=False)
+
+
+@pytest.mark.parametrize("status", ["500", "timeout", "connect"])
+async def test_only_instance_degrades_its_service_while_it_fails(status: str) -> None:
+    async with running_server() as server:
+        await server.register("web", "a")
+        report(server, "web", a=status)
+        assert await state(server) == "degraded"
+        report(server, "web", a="")
+        assert await state(server) == "healthy"
+
+
+async def test_crash_shows_until_a_replacement_stays() -> None:
+    crash = Deregister("web", "b", crash="exit code 1")
+    async with running_server() as server:
+        for name in "ab":
+            await server.register("web", name)
+        for after_restart in "registered", "registered", "degraded":
+            await server.registry.write([crash])
+            assert await state(server) == "degraded"
+            await server.register("web", "b")
+            assert await state(server) == after_restart
+        await asyncio.sleep(STABLE_MS / 1000)
+        assert await state(server) == "registered"
+
+        await server.registry.write([crash])
+        await asyncio.sleep(LOST_MS / 1000)
+        assert await state(server) == "registered"
+
+
+async def test_root_cause_comes_first_and_only_operators_see_dependencies() -> None:
+    async with running_server() as server:
+        for consumer, service in ("shop", "api"), ("api", "orders"), ("orders", "stock"):
+            await server.register(service, "a")
+            report(server, service, consumer, a="500")
+        await asyncio.sleep(4)
+        problems = [each for each in server.node.problems.current() if each.service]
+        ranked = await server.features.diagnostics.worst_first(["api", "orders", "stock"])
+        public = server.node.problems.current(with_private=False)
+
+    assert [each.service for each in problems] == ["stock", "orders", "api"]
+    assert problems[1].message.endswith("a failing dependency: stock.")
+    assert [each.failing_dependencies for each in ranked] == [(), ("stock",), ("orders",)]
+    assert not any("dependency" in each.message for each in public)
