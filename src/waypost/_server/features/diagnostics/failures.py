@@ -56,6 +56,8 @@ def explain_fault(instance: Instance, fault: InstanceFault) -> str:
     """Describe the fault that the calls to an instance show."""
     if fault.kind == "slow":
         return f"{located(instance)} is much slower than the others (over {fault.detail})."
+    if fault.kind == "silent":
+        return f"{located(instance)} did not respond to its latest call."
     if fault.kind == "blocked":
         return f"{located(instance)} does not respond to some of its callers."
     status = _STATUS_TEXTS.get(fault.detail, f"status {fault.detail}")

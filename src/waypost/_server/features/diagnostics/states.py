@@ -97,7 +97,7 @@ class ServiceStates:
                 self._evicted_from.add(record.instance.service)
         for record, _incarnation in applied.superseded:
             calls.forget(*key_of(record))
-        for name, kind, _, row in applied.entry.changes if calls.unusual else ():
+        for name, kind, _author, row in applied.entry.changes if calls.unusual else ():
             if kind == "down" and name in calls.unusual:
                 calls.forget(name, unpack(row).instance.id)
 
@@ -126,7 +126,7 @@ class ServiceStates:
             blocked = next((fault.detail for _, fault in faults if fault.kind == "blocked"), "")
             kinds = Counter(fault.kind for _, fault in faults)
             cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")
-            if cause in (None, "failing") and faults:
+            if (cause is None and faults) or (cause == "failing" and kinds["failing"]):
                 cause, advice = _cause_of(kinds["failing"], kinds["blocked"], health.pickable), ""
             if kinds["failing"] or kinds["blocked"] or name in self._traffic.call_health.failing:
                 reason = "bad calls"

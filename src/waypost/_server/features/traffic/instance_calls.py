@@ -57,8 +57,11 @@ _UNANSWERED: Final = (CONNECT, TIMEOUT, CANCELED)
 class InstanceFault(NamedTuple):
     """The fault that the attempts on an instance show."""
 
-    kind: Literal["failing", "blocked", "slow"]
-    """A ``blocked`` instance serves the callers on some machines, but not on others."""
+    kind: Literal["failing", "blocked", "silent", "slow"]
+    """A ``blocked`` instance serves the callers on some machines, but not on others.
+
+    A ``silent`` one has not responded to its latest attempt, which does not prove a failure yet.
+    """
     detail: str
     """The status of the failures, the machines of the blocked callers, or the latency."""
 
@@ -81,8 +84,8 @@ class _Attempts(msgspec.Struct, gc=False):
     answered_s: float = -inf
     total_at_answer: int = 0
     """The service's total of attempts at the time of this instance's latest success."""
-    unanswered: dict[str, tuple[int, float]] = {}
-    """The number and the time of each machine's attempts without a response."""
+    unanswered: dict[str, tuple[int, float, float]] = {}
+    """The number, first time and last time of each machine's attempts without a response."""
 
     def add(self, counts: Counts, failed: int, machine: str, now_s: float) -> None:
         periods, answered = self.periods, counts.requests - counts.errors
@@ -103,8 +106,8 @@ class _Attempts(msgspec.Struct, gc=False):
             unlabeled = UNKNOWN if counts.errors else TIMEOUT
             self.status = max(statuses, key=counts.statuses.__getitem__, default=unlabeled)
             if machine and self.status in _UNANSWERED:
-                before, _ = self.unanswered.pop(machine, (0, 0))
-                self.unanswered[machine] = before + failed, now_s
+                before, first_s, _ = self.unanswered.pop(machine, (0, now_s, now_s))
+                self.unanswered[machine] = before + failed, first_s, now_s
                 if len(self.unanswered) > _MACHINES_MAX:
                     del self.unanswered[next(iter(self.unanswered))]
 
@@ -117,8 +120,8 @@ class _Attempts(msgspec.Struct, gc=False):
             answered, failed = answered + period.answered, failed + period.failed
         return failed >= _EVIDENCE and failed > answered
 
-    def end_in_failures(self, total: int, reported_s: float) -> bool:
-        """Return True if the instance has failed, and has served no call in the later reports.
+    def final_failures(self, total: int, reported_s: float) -> int:
+        """Count the failures after which the instance has served no call in any later report.
 
         The report with the failures also has the successes from before the fault.
         """
@@ -128,17 +131,14 @@ class _Attempts(msgspec.Struct, gc=False):
             if period.answered:
                 break
         is_avoided = total - self.total_at_answer >= _OTHERS_MIN
-        return (
-            failed >= (_UNANSWERED_MIN if self.status in _UNANSWERED else _EVIDENCE)
-            and reported_s - self.answered_s > _SILENT_S
-            and (is_avoided or not self.periods[-1].answered)
-        )
+        is_silent = reported_s - self.answered_s > _SILENT_S
+        return failed if is_silent and (is_avoided or not self.periods[-1].answered) else 0
 
     def blocked_machines(self, reported_s: float) -> list[str]:
         return sorted(
             machine
-            for machine, (count, at_s) in self.unanswered.items()
-            if count >= _UNANSWERED_MIN and _SILENT_S < reported_s - at_s < RETAINED_S
+            for machine, (count, first_s, last_s) in self.unanswered.items()
+            if count >= _UNANSWERED_MIN and first_s + _SILENT_S < reported_s < last_s + RETAINED_S
         )
 
     def quickest(self) -> int:
@@ -162,10 +162,15 @@ class _Side(msgspec.Struct, gc=False):
     def faults(self) -> Steps[dict[InstanceId, InstanceFault]]:
         faults, quickest = dict[InstanceId, InstanceFault](), dict[InstanceId, int]()
         for instance_id, each in list(self.instances.items()):
-            if each.mostly_fail() or each.end_in_failures(self.total, self.reported_s):
+            final = each.final_failures(self.total, self.reported_s)
+            needed = _UNANSWERED_MIN if each.status in _UNANSWERED else _EVIDENCE
+            if final >= needed or each.mostly_fail():
                 faults[instance_id] = InstanceFault("failing", each.status)
             elif machines := each.blocked_machines(self.reported_s):
                 faults[instance_id] = InstanceFault("blocked", ", ".join(machines))
+            elif final and each.status in (CONNECT, TIMEOUT):
+                # After one timeout, a quiet caller may avoid an instance for minutes.
+                faults[instance_id] = InstanceFault("silent", each.status)
             else:
                 quickest[instance_id] = each.quickest()
             yield

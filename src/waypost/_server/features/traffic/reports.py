@@ -146,11 +146,13 @@ class Traffic:
         # A grant that was withdrawn must not hide the client's calls to other services.
         report.services = {name: rows for name, rows in services.items() if name not in refused}
         report.calls = {name: counts for name, counts in calls.items() if name not in refused}
-        self.report(identity_name(principal), report, principal.address if principal else "")
+        self.report(
+            identity_name(principal), report, machine=principal.address if principal else ""
+        )
         for name in refused:
             require_report(principal, report.source, name)
 
-    def report(self, identity: str, report: TrafficReport, machine: str = "") -> None:
+    def report(self, identity: str, report: TrafficReport, *, machine: str = "") -> None:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
         known = {name: self._known_rows(name, rows) for name, rows in report.services.items()}
         report.services = {name: rows for name, rows in known.items() if rows}

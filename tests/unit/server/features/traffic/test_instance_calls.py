@@ -47,6 +47,8 @@ class Reports:
         ("........x||||", ""),
         ("xxxxxxxx|...", ""),
         ("...|o|o|o", "failing"),
+        ("...|o|", "silent"),
+        ("...|o|.", ""),
         ("L|o|o|o", ""),
         ("...|s|s|s", "slow"),
         ("...|s|s|s|.", ""),
@@ -71,6 +73,7 @@ def test_other_machines_do_not_hide_a_blocked_caller() -> None:
     reports.send("cc", "...", "m1")
     reports.send("...", "...", "m2")
     assert reports.send("...", "...", "m2") == "blocked"
+    assert reports.send("c", "...", "m1") == "blocked"
     assert reports.send(".", "...", "m1") == ""
 
 
