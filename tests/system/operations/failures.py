@@ -120,7 +120,9 @@ class Lab:
         self.headers = {"Authorization": f"Bearer {parse_connection_string(self._access).token}"}
 
     def register(self, node: NodeProcess, service: str, name: str = "i", **fields: object) -> None:
-        body = {"host": "127.0.0.1", "port": 1, "ttl": 0, **fields}
+        # A service is degraded if the node cannot connect to it.
+        listener = self.cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+        body = {"host": "127.0.0.1", "port": listener.getsockname()[1], "ttl": 0, **fields}
         path = f"/api/v1/services/{service}/instances/{name}"
         self.request(node, "PUT", path, json=body).raise_for_status()
 
@@ -320,7 +322,7 @@ def fail_only_instance(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()
     lab.register(node, "orders", health="critical")
     yield node
-    lab.register(node, "orders", "healthy")
+    lab.register(node, "orders", health="passing")
 
 
 @causes("ServiceDegraded", "warning")
@@ -389,8 +391,10 @@ def abandon_leases(lab: Lab) -> Iterator[NodeProcess]:
     for number in range(25):
         for name in "abc":  # These replace the silent instance.
             lab.register(node, f"s{number}", name)
-        lab.register(node, f"s{number}", ttl=0.5)
+        lab.register(node, f"s{number}", ttl=0.5, port=1)
     yield node
+    for number in range(25):
+        lab.register(node, f"s{number}")
     restart(node)  # The problem would otherwise last for 15 minutes.
 
 

@@ -18,7 +18,7 @@ from waypost._protocol.problems import KINDS
 
 RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
-SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}}
+SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}, "LeasesExpiring": {"ServiceDegraded"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
 WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"}
 """The kinds whose alerts do not select a metric by its label ``kind``."""
