@@ -32,6 +32,8 @@ from waypost.model import InstanceId, ServiceName
 
 RETAINED_S: Final = 330.0
 """How long attempts count. Callers try an ejected instance again within five minutes."""
+_UNCONFIRMED_S: Final = 240.0
+"""How long a single attempt without a response counts, which is too short to raise an alert."""
 _EVIDENCE: Final = 3
 """The number of attempts that shows a fault or a repair. Callers eject after three failures."""
 _UNANSWERED_MIN: Final = 2
@@ -107,7 +109,9 @@ class _Attempts(msgspec.Struct, gc=False):
             self.status = max(statuses, key=counts.statuses.__getitem__, default=unlabeled)
             if machine and self.status in _UNANSWERED:
                 before, first_s, _ = self.unanswered.pop(machine, (0, now_s, now_s))
-                self.unanswered[machine] = before + failed, first_s, now_s
+                # A few timeouts among successes are normal, and the caller may never call again.
+                count = 1 if answered and self.status != CONNECT else before + failed
+                self.unanswered[machine] = count, first_s, now_s
                 if len(self.unanswered) > _MACHINES_MAX:
                     del self.unanswered[next(iter(self.unanswered))]
 
@@ -159,16 +163,17 @@ class _Side(msgspec.Struct, gc=False):
     total: int = 0
     reported_s: float = -inf
 
-    def faults(self) -> Steps[dict[InstanceId, InstanceFault]]:
+    def faults(self, now_s: float) -> Steps[dict[InstanceId, InstanceFault]]:
         faults, quickest = dict[InstanceId, InstanceFault](), dict[InstanceId, int]()
         for instance_id, each in list(self.instances.items()):
             final = each.final_failures(self.total, self.reported_s)
             needed = _UNANSWERED_MIN if each.status in _UNANSWERED else _EVIDENCE
+            is_recent = now_s - each.periods[-1].began_s < _UNCONFIRMED_S
             if final >= needed or each.mostly_fail():
                 faults[instance_id] = InstanceFault("failing", each.status)
             elif machines := each.blocked_machines(self.reported_s):
                 faults[instance_id] = InstanceFault("blocked", ", ".join(machines))
-            elif final and each.status in (CONNECT, TIMEOUT):
+            elif final and is_recent and each.status in (CONNECT, TIMEOUT):
                 # After one timeout, a quiet caller may avoid an instance for minutes.
                 faults[instance_id] = InstanceFault("silent", each.status)
             else:
@@ -257,7 +262,8 @@ class InstanceCalls:
         if name not in self.unusual:
             return {}
         providers, callers = self._services[name].sides
-        served, called = (yield from providers.faults()), (yield from callers.faults())
+        now_s = self._expired_s + RETAINED_S
+        served, called = (yield from providers.faults(now_s)), (yield from callers.faults(now_s))
         return served | called | {key: e for key, e in served.items() if e.kind == "failing"}
 
     def has_answered(self, name: ServiceName) -> bool:

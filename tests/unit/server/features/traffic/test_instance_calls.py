@@ -10,7 +10,14 @@ from waypost._server.features.traffic.instance_calls import RETAINED_S, Instance
 from waypost._server.features.traffic.store import Reporter
 from waypost._server.runtime.chunking import at_once
 
-OUTCOMES = {".": ("", 10), "s": ("", 900), "L": ("", 9_000), "x": ("500", 1), "c": ("connect", 1)}
+OUTCOMES = {
+    ".": ("", 10),
+    "s": ("", 900),
+    "L": ("", 9_000),
+    "x": ("500", 1),
+    "c": ("connect", 1),
+    "t": ("timeout", 1),
+}
 """The status and the latency in milliseconds for each letter. "o" is an overdue attempt."""
 
 
@@ -66,6 +73,19 @@ def test_fault_outlasts_the_longest_ejection_and_then_expires() -> None:
     while reports.send("", "."):
         assert reports.now_s < 2 * RETAINED_S
     assert reports.now_s > 300
+
+
+def test_single_timeout_expires_before_it_raises_an_alert() -> None:
+    reports = Reports()
+    assert reports.send("o", ".") == "silent"
+    while reports.send("", "."):
+        assert reports.now_s < 300
+
+
+def test_caller_that_stops_after_rare_timeouts_is_not_blocked() -> None:
+    reports = Reports()
+    reports.send("..........tt", "...", "m1")
+    assert not any(reports.send("...", "...", "m2") for _ in range(5))
 
 
 def test_other_machines_do_not_hide_a_blocked_caller() -> None:

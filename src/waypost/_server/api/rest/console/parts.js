@@ -29,7 +29,7 @@ export function reasonOf({ silence, heard_ms, why }) {
 export function toneOf({ state, cause, pickable, by_health: counts, traffic }) {
   if (state === "absent") return "soft";
   const hasFault = state === "degraded" || counts.warning;
-  return !pickable || cause ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
+  return !pickable || (cause && cause !== "slow") ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
 }
 /** Returns the reason why a service lacks instances or serves no calls, or "". */
 export function causeText({ state, cause, pickable, min_instances: minimum }) {
