@@ -5,6 +5,7 @@ Every node derives them from the log, so a node that starts from a snapshot miss
 
 from typing import Final, NamedTuple
 
+from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.features.diagnostics.failures import located
 from waypost._server.registry.node import Node
@@ -28,7 +29,7 @@ class _Loss(NamedTuple):
     why: str
     at_ms: int
     left: int
-    """The number of instances that the service had without this one."""
+    """The number of instances that the service had without this one, or -1 if it is replaced."""
     repeats: int
 
 
@@ -38,11 +39,20 @@ class Losses:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._losses: dict[ServiceName, list[_Loss]] = {}
+        self._arrivals: dict[ServiceName, list[tuple[int, Row]]] = {}
+        """The latest registrations of each service, with their times."""
         node.observers.on_applied.append(self._note_crashes)
 
     def _note_crashes(self, _: Revision, applied: Applied) -> None:
+        for name, kind, _author, row in applied.entry.changes:
+            if kind == "up":
+                earlier = self._arrivals.pop(name, [])[-NAMES_MAX:]
+                self._arrivals[name] = [*earlier, (self._node.catalog.now_ms, row)]
+                if len(self._arrivals) > _SERVICES_MAX:
+                    del self._arrivals[next(iter(self._arrivals))]
         for record in applied.crashed:
-            self._add(record, record.why, self._count(record.instance.service))
+            left = -1 if self._take_replacement(record) else self._count(record.instance.service)
+            self._add(record, record.why, left)
         for record, _incarnation in applied.superseded:
             if record.suspect:  # The process has restarted before its eviction.
                 self._add(record, "connection lost", -1)
@@ -54,6 +64,20 @@ class Losses:
                     each._replace(left=-1) if count > each.left else each
                     for each in self._losses[name]
                 ]
+
+    def _take_replacement(self, record: Record) -> bool:
+        """Use up a registration since an instance fell silent. Return False if there is none.
+
+        A platform often starts the replacement before the registry evicts the silent instance.
+        """
+        if record.silence is None:
+            return False
+        arrivals = self._arrivals.get(record.instance.service, [])
+        for at_ms, row in arrivals:
+            if at_ms > record.silence.heard_ms and unpack(row).instance.id != record.instance.id:
+                arrivals.remove((at_ms, row))
+                return True
+        return False
 
     def _count(self, name: ServiceName) -> int:
         return len(self._node.catalog.service(name) or ())

@@ -122,7 +122,8 @@ class ServiceStates:
             state = "down" if reason else "absent"
         else:
             faults = yield from self._instance_faults(name)
-            notes = {each.id: explain_fault(each, fault) for each, fault in faults} | notes
+            first = faults[: _NAMED_MAX + 1]
+            notes = {each.id: explain_fault(each, fault) for each, fault in first} | notes
             blocked = next((fault.detail for _, fault in faults if fault.kind == "blocked"), "")
             kinds = Counter(fault.kind for _, fault in faults)
             cause, advice = self._faults.fault_of(name, health.pickable) or (None, "")

@@ -7,10 +7,11 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer, running_server
-from waypost._protocol.commands import Deregister, PutCheck
+from waypost._protocol.commands import Deregister, Expire, PutCheck, Suspect
 from waypost._protocol.health_checks import Check
 from waypost._protocol.tally import Tally
 from waypost._server.features.diagnostics.losses import LOST_MS, STABLE_MS
+from waypost.model import Instance
 
 pytestmark = pytest.mark.virtual_time
 
@@ -96,6 +97,23 @@ async def test_crash_shows_until_a_replacement_stays() -> None:
         assert await state(server) == "registered"
 
 
+@pytest.mark.parametrize(
+    ("new", "expected"), [("", "degraded"), ("d", "degraded"), ("de", "registered")]
+)
+async def test_replacements_may_register_before_the_eviction(new: str, expected: str) -> None:
+    async with running_server() as server:
+        await server.register("web", "a")
+        for port, name in enumerate("bc", 1):
+            await server.registry.register(Instance("web", name, "127.1.0.9", port), ttl_ms=600_000)
+        sessions = [(each.id, each.attachment) for each in server.node.catalog.sessions]
+        await server.registry.write([Suspect(*each) for each in sessions])
+        assert await state(server) == "degraded"
+        for name in new:
+            await server.register("web", name)
+        await server.registry.write([Expire(*each) for each in sessions])
+        assert await state(server) == expected
+
+
 async def test_root_cause_comes_first_and_only_operators_see_dependencies() -> None:
     async with running_server() as server:
         for consumer, service in ("shop", "api"), ("api", "orders"), ("orders", "stock"):
@@ -108,5 +126,5 @@ async def test_root_cause_comes_first_and_only_operators_see_dependencies() -> N
 
     assert [each.service for each in problems] == ["stock", "orders", "api"]
     assert problems[1].message.endswith("a failing dependency: stock.")
-    assert [each.failing_dependencies for each in ranked] == [(), ("stock",), ("orders",)]
+    assert [each.why.partition("dependency: ")[2] for each in ranked] == ["", "stock.", "orders."]
     assert not any("dependency" in each.message for each in public)
