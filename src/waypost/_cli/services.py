@@ -8,13 +8,7 @@ from waypost._cli import output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import (
-    ServiceHealth,
-    ServiceState,
-    TrafficList,
-    TrafficSummary,
-    state_of,
-)
+from waypost._protocol.diagnostics import ServiceHealth, ServiceState, TrafficList, TrafficSummary
 from waypost._protocol.wire import Inspect, ServiceSummary
 from waypost.model import is_lane, split_lane
 
@@ -31,15 +25,12 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     Any other service that is down, because it has crashed or clients call it, causes a warning.
     """
     listed = await registry.services(site)
-    expected = [] if site else await _expected(registry, of_lanes=False)
-    minimums = {e.service: e.min_instances for e in expected if e.min_instances is not None}
+    healths = [] if site else await _states(registry, of_lanes=False)
+    minimums = {e.service: e.min_instances for e in healths if e.min_instances is not None}
     by_name = {name: ServiceSummary(name, 0, 0, 0) for name in minimums}
     by_name |= {each.service: each for each in in_namespace(registry, listed.services)}
     summaries = [by_name[name] for name in sorted(by_name)]
-    states: dict[str, ServiceState] = {
-        each.service: state_of(each.instances, each.pickable) for each in listed.services
-    }
-    states |= {each.service: each.state for each in expected}
+    states: dict[str, ServiceState] = {each.service: each.state for each in healths}
     traffic = {} if site else await _traffic(registry)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
@@ -49,7 +40,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
             "instances": each.instances,
             "pickable": each.pickable,
             "revision": each.revision,
-            "state": states[each.service],
+            "state": states.get(each.service),
             "min_instances": minimums.get(each.service),
             "since_ms": each.since_ms,
             "traffic": traffic.get(each.service),
@@ -59,7 +50,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     rows = (
         (
             each.shown_service,
-            output.state_text(states[each.service]),
+            output.state_text(states[each.service]) if each.service in states else "-",
             _usable_text(each, minimums.get(each.service, 0)),
             *_traffic_cells(traffic.get(each.service)),
         )
@@ -75,13 +66,14 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         *notes,
         if_empty=" ".join((f"No services are registered yet ({note}).", *notes)),
     )
-    for health in expected:
-        if health.cause and (health.pickable or health.service not in by_name):
+    for health in healths:
+        is_unlisted = health.cause and health.service not in by_name
+        if is_unlisted or (health.pickable and (health.cause or health.faulty)):
             warn(f"{health.service} is {health.state}. {health.why}")
 
 
-async def _expected(registry: "waypost.Registry", *, of_lanes: bool) -> list[ServiceHealth]:
-    body = await core_of(registry).inspect(Inspect("expected"))
+async def _states(registry: "waypost.Registry", *, of_lanes: bool) -> list[ServiceHealth]:
+    body = await core_of(registry).inspect(Inspect("states"))
     found = in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
     return [each for each in found if is_lane(each.service) == of_lanes]
 
@@ -122,7 +114,7 @@ def _traffic_notes(
     summaries: list[ServiceSummary], traffic: dict[str, TrafficSummary], site: str
 ) -> list[str]:
     if site:
-        return [f"To see the traffic, connect to a node at site {site}."]
+        return [f"To see the states and the traffic, connect to a node at site {site}."]
     # The columns omit open attempts, so a service that hangs would seem to have no errors.
     hangs = [
         f"{each.shown_service} has {output.count_text(figures.overdue, 'overdue call')}."
@@ -152,7 +144,7 @@ async def lanes(registry: "waypost.Registry") -> None:
         *notes,
         if_empty=" ".join(("No lane has an instance.", *notes)),
     )
-    for health in await _expected(registry, of_lanes=True):
+    for health in await _states(registry, of_lanes=True):
         warn(f"{health.service} is {health.state}. {health.why}")
 
 

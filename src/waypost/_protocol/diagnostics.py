@@ -254,13 +254,6 @@ MissingCause = Literal["declared", "crashed", "called"]
 Cause = Literal[MissingCause, "unreachable", "rejecting", "failing", "instance", "slow"]
 
 
-def state_of(instances: int, pickable: int) -> ServiceState:
-    """Return the state of a service of which only the counts are known, as at another site."""
-    if not pickable:
-        return "down"
-    return "degraded" if pickable < instances else "registered"
-
-
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The state and the instance counts of a service. All counts may be zero."""
 
@@ -293,8 +286,6 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The number of instances of each of the five most common versions."""
     faulty: tuple[InstanceId, ...] = ()
     """The ids of the instances that ``why`` names. A crashed one is no longer registered."""
-    failing_dependencies: tuple[str, ...] = ()
-    """The failing services that a degraded or down service calls, if the client may see that."""
 
 
 class ServiceDetails(msgspec.Struct, frozen=True):

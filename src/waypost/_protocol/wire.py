@@ -421,7 +421,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "rollouts",
         "traffic",
         "whoami",
-        "expected",
+        "states",
         "lanes",
         "service",
         "bundle",

@@ -143,7 +143,7 @@ def hostile_node() -> Iterator[str]:
         HOSTILE, HOSTILE, HOSTILE, 1, True, HOSTILE, 1, 1, [member], HOSTILE
     )
     down = ServiceHealth("down" + HOSTILE, 0, 0, {}, state="down", why=HOSTILE)
-    inspected = {"expected": [down], "traffic": TrafficList(False, {})}
+    inspected = {"states": [down], "traffic": TrafficList(False, {})}
     responses: dict[int, tuple[int, object]] = {
         wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(HOSTILE)])),
         wire.LIST: (

@@ -58,8 +58,8 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
             return msgspec.json.encode(_whoami(features.registry.node))
         case "bundle":
             return msgspec.json.encode(await node_bundle(features.registry, features.config))
-        case "expected":
-            return msgspec.json.encode(await diagnostics.expected())
+        case "states":
+            return msgspec.json.encode(await diagnostics.states())
         case "service":
             await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
             return msgspec.json.encode(await diagnostics.details(validate_service(request.service)))

@@ -20,7 +20,6 @@ from waypost._protocol.diagnostics import (
     ServiceTraffic,
     TrafficFigures,
     TrafficList,
-    state_of,
 )
 from waypost._protocol.routing import split_of
 from waypost._server.catalog.permissions import may_inspect, may_request
@@ -248,8 +247,9 @@ class Diagnostics:
 
     def _known_names(self) -> list[str]:
         """Return the names of the visible services, with or without instances."""
-        registered = self._registry.visible().catalog.service_names()
-        return list(dict.fromkeys([*self._expected_names(), *registered]))
+        catalog = self._registry.visible().catalog
+        expected = sorted({*self._missing.causes(), *self._node.catalog.declarations.services})
+        return list(dict.fromkeys([*filter(catalog.shows, expected), *catalog.service_names()]))
 
     async def worst_first(
         self, names: list[str], query: Query | None = None, order: str = "health"
@@ -267,22 +267,15 @@ class Diagnostics:
         ranked = await sorted_cooperatively(await self._with_traffic(found), key)
         return await list_cooperatively(ranked)
 
-    def _expected_names(self) -> list[str]:
-        """Return the visible services that are declared or missing."""
-        names = {*self._missing.causes(), *self._node.catalog.declarations.services}
-        return sorted(filter(self._registry.visible().catalog.shows, names))
-
-    async def expected(self) -> list[ServiceHealth]:
-        """Return the services and lanes whose state does not follow from their instances alone."""
+    async def states(self) -> list[ServiceHealth]:
+        """Return the states of the visible services, and of the lanes that have a fault."""
         self._require("")
-        expected, shows = set(self._expected_names()), self._registry.visible().catalog.shows
-        names = {*self._known_names(), *filter(shows, self._states.candidates())}
+        known, shows = set(self._known_names()), self._registry.visible().catalog.shows
+        names = known.union(filter(shows, self._states.candidates()))
         return [
             health
             async for name in cooperatively(await sorted_cooperatively(names))
-            if (health := await self._health(name)).cause
-            or name in expected
-            or health.state not in ("absent", state_of(health.instances, health.pickable))
+            if (health := await self._health(name)).cause or name in known
         ]
 
     async def details(self, service: str) -> ServiceDetails:
@@ -314,7 +307,7 @@ class Diagnostics:
         if not names or health.state not in ("degraded", "down"):
             return health
         why = f"{health.why} {explain_dependencies(names)}"
-        return msgspec.structs.replace(health, why=why, failing_dependencies=tuple(names))
+        return msgspec.structs.replace(health, why=why)
 
     async def service_metrics(self) -> list[Metric]:
         """Return the metrics of the services that the principal may resolve."""

@@ -46,8 +46,19 @@ async def test_calls_decide_the_state(statuses: dict[str, int], cause: str | Non
         (shown,) = (await harness.get("overview"))["services"]
         assert (shown["state"], shown["cause"]) == ("degraded" if cause else "healthy", cause)
         assert (shown["pickable"], shown["versions"]) == (1, {"1": 1})
-        (listed,) = await harness.server.features.diagnostics.expected()
+        (listed,) = await harness.server.features.diagnostics.states()
         assert listed.state == shown["state"]
+
+
+async def test_working_lane_is_not_listed_as_faulty() -> None:
+    async with traffic_harness() as harness:
+        declared = {"orders": DeclaredService(lanes=True)}
+        await harness.server.registry.write([Apply("git", declared, {})])
+        await harness.server.register("orders~fix", "o-1", version="1", host="127.1.0.2")
+        await report(harness, "orders~fix", {"": 9, "404": 1})
+
+        listed = await harness.server.features.diagnostics.states()
+        assert [each.service for each in listed] == ["orders"]
 
 
 async def test_unreachable_lane_does_not_degrade_its_service() -> None:
