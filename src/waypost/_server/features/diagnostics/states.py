@@ -155,7 +155,8 @@ class ServiceStates:
 
     def _instance_faults(self, name: ServiceName) -> Steps[list[tuple[Instance, InstanceFault]]]:
         """Return the faults of the instances that should get calls."""
-        found, faults = [], (yield from self._traffic.instance_calls.faults(name))
+        found: list[tuple[Instance, InstanceFault]] = []
+        faults = yield from self._traffic.instance_calls.faults(name)
         for instance_id in sorted(faults):
             record = self._node.catalog.find(name, instance_id)
             if record and is_pickable(record) and not self._is_rejected(record):
