@@ -8,6 +8,8 @@ from tests.support.agents import running
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer
 from tests.support.tcp import relay_to
+from waypost._protocol.commands import Apply
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.health_checks import Check
 from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState
 from waypost._protocol.rollouts import RolloutRequest
@@ -37,6 +39,16 @@ async def test_only_matching_instances_count(server: LocalServer) -> None:
     for query in ("version=3", "version=2&instance=a", "version=1&instance=127.1.0.2"):
         await expect(server, query, "unregistered")
     await server.request(f"{PATH}?version=", 400)
+
+
+async def test_version_that_starts_alone_gets_a_warning(server: LocalServer) -> None:
+    await server.register("orders", "a", version="1")
+    request = ReadyRequest("orders", "1")
+    assert not (await readiness_of(server.node, request)).warning
+
+    await server.registry.write([Apply("git", {"orders": DeclaredService(automatic=True)})])
+
+    assert "not measured" in (await readiness_of(server.node, request)).warning
 
 
 async def test_check_that_waits_for_itself_is_reported(server: LocalServer) -> None:

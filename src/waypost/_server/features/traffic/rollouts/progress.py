@@ -299,6 +299,8 @@ class Progress:
             return in_state(rule, "completed", why, now_ms, label="passed", decided_by=names)
         if self.rollout.plan.require_evidence:
             return self._failed(f"{missing} The plan requires evidence.")
+        if self._witnesses.has_callers and not self.rollout.plan.deadline_ms:
+            missing += " To wait for more calls next time, set a deadline in the rollout's plan."
         return in_state(rule, "completed", missing, now_ms, label="not measured")
 
     def _failed(self, why: str, witnesses: tuple[str, ...] = ()) -> RoutingRule:

@@ -21,6 +21,7 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 from waypost.model import Record, ServiceName, validate_service
+from waypost.model._names import command_argument
 
 
 async def readiness_of(node: Node, request: ReadyRequest) -> ReadyStatus:
@@ -40,11 +41,17 @@ async def readiness_of(node: Node, request: ReadyRequest) -> ReadyStatus:
     await node.barrier()  # A node that lags may have missed the start of a rollout.
     rule = node.catalog.rule_of(service)
     state, versions = await _state_of(node.catalog, service, rule, request)
-    return _explained(state, service, versions, rule)
+    is_automatic = node.catalog.declarations.of(service).automatic
+    return _explained(state, service, versions, rule, is_automatic=is_automatic)
 
 
 def _explained(
-    state: ReadyState, service: ServiceName, versions: set[str], rule: RoutingRule
+    state: ReadyState,
+    service: ServiceName,
+    versions: set[str],
+    rule: RoutingRule,
+    *,
+    is_automatic: bool,
 ) -> ReadyStatus:
     why, warning = REASONS[state], ""
     rollout = rule.rollout if rule.rollout and rule.rollout.version in versions else None
@@ -53,6 +60,13 @@ def _explained(
     elif rollout and state in ("canary", "rejected", "ready"):
         result = state_text(rollout.state, rollout.label)
         why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
+    elif is_automatic and state == "ready":
+        warning = (
+            "This deploy was not measured. An instance has no canary if it has no version or an "
+            "accepted one, or if it starts alone or under a split."
+        )
+    if state == "canary":
+        why += f" For an urgent fix, run 'waypost rollout promote {command_argument(service)}'."
     if state == "rejected":
         why += f" {after_rejection(service, min(versions.intersection(rule.rejected)))}"
     return ReadyStatus(state, why, warning)
