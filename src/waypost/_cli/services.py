@@ -22,12 +22,13 @@ async def services(registry: "waypost.Registry", site: str) -> None:
     The rate, the errors and the latency cover the attempts of the last 30 seconds. The latency
     omits failed attempts. A dash means that the figure was not measured, so calls may be failing.
 
-    Any other service that is down, because it has crashed or clients call it, causes a warning.
+    Any other service that is down, because it has crashed or clients call it, is listed too.
     """
     listed = await registry.services(site)
     healths = [] if site else await _states(registry, of_lanes=False)
     minimums = {e.service: e.min_instances for e in healths if e.min_instances is not None}
-    by_name = {name: ServiceSummary(name, 0, 0, 0) for name in minimums}
+    missing = {each.service for each in healths if each.state == "down" and not each.instances}
+    by_name = {name: ServiceSummary(name, 0, 0, 0) for name in (*minimums, *missing)}
     by_name |= {each.service: each for each in in_namespace(registry, listed.services)}
     summaries = [by_name[name] for name in sorted(by_name)]
     states: dict[str, ServiceState] = {each.service: each.state for each in healths}
@@ -67,8 +68,8 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         if_empty=" ".join((f"No services are registered yet ({note}).", *notes)),
     )
     for health in healths:
-        is_unlisted = health.cause and health.service not in by_name
-        if is_unlisted or (health.pickable and (health.cause or health.faulty)):
+        is_undeclared = health.service in missing and health.service not in minimums
+        if is_undeclared or (health.pickable and (health.cause or health.faulty)):
             warn(f"{health.service} is {health.state}. {health.why}")
 
 
