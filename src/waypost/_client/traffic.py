@@ -12,10 +12,13 @@ The client that owns a hooked server's instance makes no calls. It reports that 
 
 import asyncio
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import Context
 from time import monotonic_ns
 from typing import Final, Protocol
+
+from msgspec.structs import replace
 
 from waypost._client.application import SafeLogger
 from waypost._client.channel import Channel
@@ -28,8 +31,11 @@ from waypost._protocol.tally import Tally
 from waypost._protocol.traffic import (
     OVERDUE_S,
     REPORT_S,
+    TrafficReport,
     TrafficSource,
 )
+from waypost.model import ServiceName
+from waypost.model._names import split_lane
 
 log = SafeLogger("waypost.client")
 
@@ -71,7 +77,8 @@ class TrafficReporter:
         self._began_s = self._loop.time()
         self._interval_s = 0.0
         self._is_closed = False
-        self.source: TrafficSource = "python"
+        self.sources: dict[ServiceName, TrafficSource] = {}
+        """The source for each service that a proxy calls, which also applies to its lanes."""
 
     def schedule(self) -> None:
         """Make sure that a report will follow. Any thread may call this method."""
@@ -137,13 +144,26 @@ class TrafficReporter:
         self.tally.count_open_streams(monotonic_ns())
         if self.tally.uncounted:
             self.schedule()
-        reports = self.tally.take_reports(self.source, own_name(self._namespace.name), period_ms)
+        reports = self.tally.take_reports("python", own_name(self._namespace.name), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return
-        for report in reports:
+        for report in self._by_source(reports) if self.sources else reports:
             response = connection.start_request(wire.TRAFFIC, wire.encode(report))
             response.add_done_callback(self._set_pace)
+
+    def _by_source(self, reports: list[TrafficReport]) -> Iterator[TrafficReport]:
+        for report in reports:
+            parts = dict[TrafficSource, TrafficReport]()
+            for name in report.services.keys() | report.calls.keys():
+                source = self.sources.get(split_lane(name)[0], "proxy")
+                empty = replace(report, services={}, calls={}, source=source)
+                part = parts.setdefault(source, empty)
+                if name in report.services:
+                    part.services[name] = report.services[name]
+                if name in report.calls:
+                    part.calls[name] = report.calls[name]
+            yield from parts.values()
 
     def _count_overdue(self) -> None:
         before_ns = monotonic_ns() - OVERDUE_S * 10**9

@@ -53,11 +53,12 @@ ROWS_PER_REPORT_MAX: Final = 200
 REPORT_BYTES_MAX: Final = 256 << 10
 """The maximum size of a report, which leaves room for full histograms and long names."""
 
-TrafficSource = Literal["python", "proxy", "envoy", "grpc", "log", "provider"]
+TrafficSource = Literal["python", "proxy", "tcp", "envoy", "grpc", "log", "provider"]
 """The kind of program that has counted the attempts.
 
 - ``python``: a consumer that uses Waypost's client.
 - ``proxy``: a consumer in any language, through Waypost's local proxy.
+- ``tcp``: the same proxy, which counts TCP connections and cannot see the responses in them.
 - ``envoy``: Envoy, through its access log service.
 - ``grpc``: a proxyless gRPC client, through its load reports.
 - ``log``: a gateway, through its access log.

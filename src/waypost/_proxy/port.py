@@ -26,6 +26,7 @@ from waypost._proxy.errors import ProxyError, connect_error
 from waypost._proxy.instance import ConnectionPool
 from waypost._proxy.upstreams import Upstream
 from waypost.errors import WaypostError
+from waypost.model._names import split_lane
 
 log = SafeLogger("waypost.client")
 
@@ -52,6 +53,8 @@ class LocalPort:
         self.pools = InstancePools(ConnectionPool)
         self.connections = Connections()
         self.is_stopping = self.has_had_input = False
+        self.has_tcp_responses = False
+        """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
         self._log_limit = LogLimit(1, _LOG_EVERY_S)
 
     def known_route(self, mark: Mark | None) -> Route | None:
@@ -67,7 +70,9 @@ class LocalPort:
             raise ProxyError("destination_unavailable", str(error)) from None
         assert route is not None, "A host under .waypost is always a service."
         if (traffic := route.service.traffic) is not None:
-            traffic.source = "proxy"
+            name = split_lane(route.service.live_view.service)[0]
+            if self.upstream.is_http or name not in traffic.sources:
+                traffic.sources[name] = "proxy" if self.upstream.is_http else "tcp"
         return route
 
     async def watch(self) -> None:

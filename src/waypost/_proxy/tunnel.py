@@ -12,6 +12,7 @@ from waypost._calls.route import Route
 from waypost._client.lanes import mark_of
 from waypost._protocol.destinations import tcp_destination_of
 from waypost._protocol.statuses import RESET
+from waypost._protocol.traffic import PATIENCE_S
 from waypost._proxy.connection import Connection, Connections
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.port import LocalPort, ProxyCall
@@ -109,6 +110,28 @@ class Tunnel:
             websocket.note_lost()
 
 
+class _TcpTunnel(Tunnel):
+    """Also notices a frozen instance, whose kernel still accepts connections."""
+
+    def __init__(
+        self, caller: TunnelEnd, instance: TunnelEnd, attempt: OpenBody, port: LocalPort
+    ) -> None:
+        super().__init__(caller, instance, attempt)
+        self._port, self._is_waiting, self._sent_s = port, True, inf
+
+    def _note_outcome(self) -> None:
+        caller, port = self._caller, self._port
+        if self._instance.input:
+            self._is_waiting, port.has_tcp_responses = False, True
+        elif self._is_waiting and caller.input:
+            self._sent_s = port.loop.time()
+        if self._is_waiting and (caller.has_eof or caller.is_lost):
+            self._is_waiting = False
+            if port.has_tcp_responses and port.loop.time() - self._sent_s >= PATIENCE_S:
+                self._attempt.fail(asyncio.CancelledError())
+        super()._note_outcome()
+
+
 class TcpCaller(TunnelEnd):
     """A caller's TCP connection, which is one call."""
 
@@ -156,4 +179,4 @@ class _TcpCall(ProxyCall[TunnelEnd]):
         return True
 
     def follow(self, response: TunnelEnd, body: OpenBody) -> None:
-        Tunnel(self._caller, response, body).advance()
+        _TcpTunnel(self._caller, response, body, self.port).advance()

@@ -16,6 +16,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._protocol.commands import Apply
 from waypost._protocol.configuration import ConfigurationRequest
 from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.traffic import Counts
 
 
 @pytest.fixture
@@ -214,3 +215,34 @@ async def test_short_name_that_may_be_a_public_domain_is_refused(
 ) -> None:
     async with replicas() as group, proxy_url(group.balancer(), "orders.example") as url:
         assert (await client.get(url, headers={"Host": "orders.example"})).status_code == 403
+
+
+@pytest.mark.parametrize(("responds", "state"), [(True, "degraded"), (False, "registered")])
+async def test_tcp_instance_that_stops_responding_degrades_its_service(
+    server: LocalServer, responds: bool, state: str
+) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if await reader.read() == b"first" and responds:
+            writer.write(b"ok")
+        writer.close()
+
+    async def call(url: str, data: bytes, patience_s: float) -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", httpx2.URL(url).port)
+        writer.write(data)
+        await asyncio.sleep(patience_s)
+        writer.write_eof()
+        await reader.read()
+        writer.close()
+
+    counts = Counts()
+    server.features.traffic.on_counts.append(lambda _, __, rows, ___: counts.add(rows[0].counts))
+    async with await asyncio.start_server(serve, "127.0.0.1") as cache:
+        await server.register(
+            "cache", "a", host="127.0.0.1", port=cache.sockets[0].getsockname()[1]
+        )
+        async with proxy_url(waypost.Balancer(str(server.native_address)), "tcp://cache") as url:
+            await call(url, b"first", 0)
+            await asyncio.gather(*(call(url, b"later", 3) for _ in range(3)))
+            await wait_until(lambda: counts.requests == 4, "all connections are reported")
+
+        assert (await server.features.diagnostics.details("cache")).health.state == state

@@ -29,7 +29,7 @@ _STATUS_TEXTS: Final = {
 def explain(health: ServiceHealth, crash: Crash | None) -> str:
     """Explain a service's state by its instance counts, or return "" if they show no fault."""
     if health.state == "registered":
-        return "No health check or reported call shows whether the service works."
+        return "No health check or reported response shows whether the service works."
     is_complete = health.pickable >= max(health.instances, health.min_instances or 1)
     if health.state == "healthy" or is_complete:
         return ""

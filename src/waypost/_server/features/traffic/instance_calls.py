@@ -241,7 +241,8 @@ class InstanceCalls:
             slowest = max(counts.latency, default=-1)
             if counts.errors or counts.client_errors or counts.overdue or slowest >= _SLOW_BUCKET:
                 self.unusual[name] = now_s
-            if is_answered := counts.requests > counts.errors:
+            is_answered = counts.requests > counts.errors
+            if is_answered and reporter.source != "tcp":  # Its responses may all be errors.
                 service.answered_s = now_s
             if slowest >= _OVERDUE_BUCKET:
                 service.long_call_s = now_s

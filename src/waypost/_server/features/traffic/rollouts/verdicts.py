@@ -74,8 +74,8 @@ def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
         sources.discard("provider")
     near, distant = sum(c.near for c in comparisons), sum(c.distant for c in comparisons)
     compared, unseen = ["errors"], list[str]()
-    # Load reports have neither statuses nor durations.
-    (compared if sources - {"grpc"} else unseen).append("client errors")
+    # Load reports and TCP connections have no statuses.
+    (compared if sources - {"grpc", "tcp"} else unseen).append("client errors")
     if not near + distant:
         unseen.append("latency")
     else:
