@@ -234,7 +234,7 @@ async def test_tcp_instance_that_stops_responding_degrades_its_service(
         await reader.read()
         writer.close()
 
-    counts = Counts()
+    counts, details = Counts(), server.features.diagnostics.details
     server.features.traffic.on_counts.append(lambda _, __, rows, ___: counts.add(rows[0].counts))
     async with await asyncio.start_server(serve, "127.0.0.1") as cache:
         await server.register(
@@ -244,5 +244,8 @@ async def test_tcp_instance_that_stops_responding_degrades_its_service(
             await call(url, b"first", 0)
             await asyncio.gather(*(call(url, b"later", 3) for _ in range(3)))
             await wait_until(lambda: counts.requests == 4, "all connections are reported")
+            assert (await details("cache")).health.state == state
 
-        assert (await server.features.diagnostics.details("cache")).health.state == state
+            await call(url, b"first", 0)
+            await wait_until(lambda: counts.requests == 5, "the repair is reported")
+            assert not (await details("cache")).health.faulty

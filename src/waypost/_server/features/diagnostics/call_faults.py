@@ -64,7 +64,7 @@ class CallFaults:
             why = "The registry cannot connect, and no successful call is reported."
             return "unreachable", f"{why} {_CHECK_ADDRESS}"
         if only_error not in ("", NO_INSTANCE) or name in self._traffic.call_health.failing:
-            return "failing", "Its calls fail. Check its log and its latest changes."
+            return "failing", "Many recent calls failed. Check its log and its latest changes."
         if now and (count := sum(now.statuses.values())) >= max(1, _ALL * now.requests):
             status = max(now.statuses, key=now.statuses.__getitem__)
             needed = _NOT_FOUND_MIN if status in ("404", "NOT_FOUND") else FAILED_MIN

@@ -253,6 +253,8 @@ class InstanceCalls:
                 side.instances[row.id] = _Attempts(reporter.identity)
             if (attempts := side.instances.get(row.id)) is not None:
                 machine = reporter.machine if is_caller else ""
+                if reporter.source == "tcp" and counts.requests and not counts.errors:
+                    attempts.periods.clear()  # After a repair, a pool may connect only once.
                 # An overdue attempt may also be among the errors.
                 attempts.add(counts, max(counts.errors, hung), machine, now_s)
                 if is_answered:
