@@ -23,11 +23,13 @@ BOUNDED = {
     "History._latest_services",
     "History.latest",
     "InstanceIndex._hints",
+    "Losses._losses",
     "NativeServer._sent",
     "Problems._recent",
     "RepeatedRequests._by_headers",
     "RepeatedRequests._by_request",
     "SeenClients.departed",
+    "ServiceProblems.judgments",  # It has a row for each of ``Catalog.crashes``.
     "SoloCore._log",
     "TrafficSummary.sparkline",
 }

@@ -239,7 +239,7 @@ async def test_dns_uses_the_namespace_of_its_identity(node: Node) -> None:
 async def test_reports_count_in_the_namespace(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[str] = []
     traffic = node.server.features.traffic
-    monkeypatch.setattr(traffic, "report", lambda _, report: reported.extend(report.calls))
+    monkeypatch.setattr(traffic, "report", lambda _, report, **__: reported.extend(report.calls))
     attempt = {"service": "ratings", "address": "127.1.0.1:81", "status": 200}
 
     await node.send("staging", "/api/v1/reports", "POST", {"attempts": [attempt]})

@@ -292,7 +292,7 @@ async def test_reports_can_be_switched_off(by: str, monkeypatch: pytest.MonkeyPa
         monkeypatch.setenv("WAYPOST_REPORT_TRAFFIC", "0")
     async with traffic_harness() as harness:
         received = list[object]()
-        monkeypatch.setattr(harness.traffic, "report", lambda *report: received.append(report))
+        monkeypatch.setattr(harness.traffic, "report", lambda *report, **_: received.append(report))
         option = False if by == "option" else None
         async with waypost.connect(
             harness.address, cache_dir=None, report_traffic=option

@@ -50,6 +50,8 @@ class Losses:
                 self._arrivals[name] = [*earlier, (self._node.catalog.now_ms, row)]
                 if len(self._arrivals) > _SERVICES_MAX:
                     del self._arrivals[next(iter(self._arrivals))]
+            elif kind == "down" and not self._count(name):
+                self._arrivals.pop(name, None)
         for record in applied.crashed:
             left = -1 if self._take_replacement(record) else self._count(record.instance.service)
             self._add(record, record.why, left)

@@ -21,7 +21,9 @@ async def recorded(
     await server.register("orders", "old", version="1", host="127.1.0.1")
     await server.register("orders", "new", version="2", host="127.1.0.2")
     reports: list[TrafficReport] = []
-    monkeypatch.setattr(server.features.traffic, "report", lambda _, each: reports.append(each))
+    monkeypatch.setattr(
+        server.features.traffic, "report", lambda _, each, **__: reports.append(each)
+    )
     yield reports  # noqa: PT022
 
 

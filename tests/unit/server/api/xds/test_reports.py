@@ -83,10 +83,10 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
         await server.register("orders", "new", version="2", host="127.1.0.1", port=82)
         node, store = Node(server, channel), server.features.traffic.report
 
-        def record(identity: str, report: TrafficReport) -> None:
+        def record(identity: str, report: TrafficReport, machine: str) -> None:
             if report.services or report.calls:
                 node.reports.append(deepcopy(report))
-            store(identity, report)
+            store(identity, report, machine=machine)
 
         monkeypatch.setattr(node.traffic, "report", record)
         yield node
