@@ -41,7 +41,7 @@ async def provider_reports(**options: Any) -> AsyncIterator[ProviderReports]:
         reports, traffic = ProviderReports(server), server.features.traffic
         traffic.shortest_s, accept = 0.02, traffic.accept
 
-        def record(principal: Any, report: TrafficReport, **_: str) -> None:
+        def record(principal: Any, report: TrafficReport) -> None:
             if report.source == "provider":
                 reports.rows += report.services.get("orders", ())
             accept(principal, report)

@@ -77,7 +77,8 @@ class TrafficReporter:
         self._began_s = self._loop.time()
         self._interval_s = 0.0
         self._is_closed = False
-        self.sources: dict[ServiceName, TrafficSource] = {}
+        self.source: TrafficSource = "python"
+        self.proxied: dict[ServiceName, TrafficSource] = {}
         """The source for each service that a proxy calls, which also applies to its lanes."""
 
     def schedule(self) -> None:
@@ -144,11 +145,11 @@ class TrafficReporter:
         self.tally.count_open_streams(monotonic_ns())
         if self.tally.uncounted:
             self.schedule()
-        reports = self.tally.take_reports("python", own_name(self._namespace.name), period_ms)
+        reports = self.tally.take_reports(self.source, own_name(self._namespace.name), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return
-        for report in self._by_source(reports) if self.sources else reports:
+        for report in self._by_source(reports) if self.proxied else reports:
             response = connection.start_request(wire.TRAFFIC, wire.encode(report))
             response.add_done_callback(self._set_pace)
 
@@ -156,7 +157,7 @@ class TrafficReporter:
         for report in reports:
             parts = dict[TrafficSource, TrafficReport]()
             for name in report.services.keys() | report.calls.keys():
-                source = self.sources.get(split_lane(name)[0], "proxy")
+                source = self.proxied.get(split_lane(name)[0], "proxy")
                 empty = replace(report, services={}, calls={}, source=source)
                 part = parts.setdefault(source, empty)
                 if name in report.services:

@@ -71,8 +71,8 @@ class LocalPort:
         assert route is not None, "A host under .waypost is always a service."
         if (traffic := route.service.traffic) is not None:
             name = split_lane(route.service.live_view.service)[0]
-            if self.upstream.is_http or name not in traffic.sources:
-                traffic.sources[name] = "proxy" if self.upstream.is_http else "tcp"
+            if self.upstream.is_http or name not in traffic.proxied:
+                traffic.proxied[name] = "proxy" if self.upstream.is_http else "tcp"
         return route
 
     async def watch(self) -> None:

@@ -155,15 +155,14 @@ class Monitor:
 
     def _scan_changed(self) -> Iterator[bool | None]:
         """Judge the services that may have changed, in small steps. Yield True to end a tick."""
-        judgments = self.services.judgments
         while True:
             while self._changed:
                 if not is_lane(name := self._changed.pop()):
                     judgment = yield from self._states.judge(name)
                     if judgment.reason:
-                        judgments[name] = judgment
+                        self.services.judgments[name] = judgment
                     else:
-                        judgments.pop(name, None)
+                        self.services.judgments.pop(name, None)
                 yield from repeat(False, _STEPS_PER_SERVICE)
             yield from repeat(True, _SCAN_PAUSE_TICKS)
 
