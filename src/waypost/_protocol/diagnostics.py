@@ -251,7 +251,7 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
 
 ServiceState = Literal["healthy", "registered", "degraded", "down", "absent"]
 MissingCause = Literal["declared", "crashed", "called"]
-Cause = Literal[MissingCause, "unreachable", "rejecting", "failing", "instance", "slow"]
+Cause = Literal[MissingCause, "unreachable", "rejecting", "failing", "instance", "impaired"]
 
 
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
@@ -276,7 +276,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     cause: Cause | None = None
     """Why a service without instances is down, or why usable ones serve calls badly, or None.
 
-    With ``instance``, only some instances fail their calls. With ``slow``, some are much slower.
+    With ``instance``, only some instances fail their calls. With ``impaired``, some are much
+    slower, or fail a part of their calls.
     """
     min_instances: int | None = None
     """The declared minimum of usable instances, or None if the service is not declared."""

@@ -61,7 +61,8 @@ def explain_fault(instance: Instance, fault: InstanceFault) -> str:
     if fault.kind == "blocked":
         return f"{located(instance)} does not respond to some of its callers."
     status = _STATUS_TEXTS.get(fault.detail, f"status {fault.detail}")
-    return f"{located(instance)} fails most of its calls ({status})."
+    share = "many" if fault.kind == "flaky" else "most"
+    return f"{located(instance)} fails {share} of its calls ({status})."
 
 
 def explain_dependencies(names: list[ServiceName]) -> str:

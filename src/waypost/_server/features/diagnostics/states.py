@@ -226,7 +226,7 @@ class ServiceStates:
 def _cause_of(failing: int, blocked: int, usable: int) -> Cause:
     if failing >= usable:
         return "failing"
-    return "instance" if failing or blocked else "slow"
+    return "instance" if failing or blocked else "impaired"
 
 
 def _joined(*sentences: str) -> str:

@@ -40,6 +40,8 @@ _UNANSWERED_MIN: Final = 2
 """The same number for attempts without a response. Two failed connections cause an ejection."""
 _LATEST: Final = 5
 """The number of attempts of which most must fail. With fewer, the state would often change."""
+_FLAKY_SHARE: Final = 0.1
+"""The share of failed attempts that is worth a warning. Many services fail a few percent."""
 _OTHERS_MIN: Final = 10
 """The number of attempts on other instances that a comparison needs, and of retained periods."""
 _SILENT_S: Final = 1.5 * REPORT_S
@@ -59,7 +61,7 @@ _UNANSWERED: Final = (CONNECT, TIMEOUT, CANCELED)
 class InstanceFault(NamedTuple):
     """The fault that the attempts on an instance show."""
 
-    kind: Literal["failing", "blocked", "silent", "slow"]
+    kind: Literal["failing", "blocked", "silent", "flaky", "slow"]
     """A ``blocked`` instance serves the callers on some machines, but not on others.
 
     A ``silent`` one has not responded to its latest attempt, which does not prove a failure yet.
@@ -124,6 +126,14 @@ class _Attempts(msgspec.Struct, gc=False):
             answered, failed = answered + period.answered, failed + period.failed
         return failed >= _EVIDENCE and failed > answered
 
+    def often_fail(self) -> bool:
+        # An outage that has ended leaves at most two periods with both successes and failures.
+        mixed = [bool(each.failed and each.answered) for each in self.periods]
+        failed = sum(each.failed for each in self.periods)
+        total = failed + sum(each.answered for each in self.periods)
+        is_ongoing = sum(mixed) >= _EVIDENCE and any(mixed[-_EVIDENCE:])
+        return is_ongoing and failed >= max(_LATEST, _FLAKY_SHARE * total)
+
     def final_failures(self, total: int, reported_s: float) -> int:
         """Count the failures after which the instance has served no call in any later report.
 
@@ -176,6 +186,8 @@ class _Side(msgspec.Struct, gc=False):
             elif final and is_recent and each.status in (CONNECT, TIMEOUT):
                 # After one timeout, a quiet caller may avoid an instance for minutes.
                 faults[instance_id] = InstanceFault("silent", each.status)
+            elif is_recent and each.often_fail():
+                faults[instance_id] = InstanceFault("flaky", each.status)
             else:
                 quickest[instance_id] = each.quickest()
             yield

@@ -29,12 +29,12 @@ export function reasonOf({ silence, heard_ms, why }) {
 export function toneOf({ state, cause, pickable, by_health: counts, traffic }) {
   if (state === "absent") return "soft";
   const hasFault = state === "degraded" || counts.warning;
-  return !pickable || (cause && cause !== "slow") ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
+  return !pickable || (cause && cause !== "impaired") ? "bad" : trafficTone(traffic) || (hasFault ? "warn" : "good");
 }
 /** Returns the reason why a service lacks instances or serves no calls, or "". */
 export function causeText({ state, cause, pickable, min_instances: minimum }) {
   if (cause === "instance") return t("an instance fails calls", "有实例调用失败");
-  if (cause === "slow") return t("an instance is slow", "有实例响应缓慢");
+  if (cause === "impaired") return t("an instance is slow or unreliable", "有实例缓慢或不稳定");
   if (cause === "unreachable") return t("cannot connect", "无法连接");
   if (cause === "rejecting") return t("rejects every call", "拒绝所有调用");
   if (cause === "failing") return t("calls fail", "调用失败");
