@@ -123,7 +123,7 @@ prove: $(STAMP) $(VENV)/.shop  ## Search for rare bugs (MINUTES=60, plus over an
 	$(SEEDED) -m tests.prove --minutes $(MINUTES)
 
 # GNU Make 3.81, which macOS ships, has no --output-sync.
-check: $(VENV)/.dev  ## Check formatting, lint, import layers, prose and types
+check: $(VENV)/.dev  ## Check formatting, lint, import layers and types
 	$(MAKE) --jobs 2 $(if $(filter output-sync,$(.FEATURES)),--output-sync=target) check-with-pyright check-with-the-others
 
 check-with-pyright:  # Runs in parallel, because it takes longer than the other checks together.

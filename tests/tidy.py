@@ -3,7 +3,6 @@
 import ast
 import re
 import sys
-import tokenize
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,21 +14,6 @@ FUNCTION_LINES_MAX = 70
 TEST_NAME_LENGTH_MAX = 80
 """A test that needs a longer name checks several behaviors, or belongs in a module of its own."""
 VAGUE_TEST_NAME = re.compile(r"test_(a|an|the|it|its|what|who|whoever|nobody)_")
-WORD_LIMITS = {
-    "he|him|his": 0,
-    "who|whoever|whom": 5,
-    "what": 20,
-    "nobody|somebody|everybody|anybody": 2,
-    "tells?|told|says?|said|hears?|heard": 15,
-    "stands?|stood": 2,
-    "anew|at once|so many": 4,
-    "doors?": 0,
-}
-"""Maximum occurrences per 10,000 words.
-
-These words replace a precise subject or verb in vague writing. Each limit is slightly above the
-highest rate in httpx, h11, websockets, temporalio and sentry-sdk. "Door" is a retired term for API.
-"""
 CLIENT_CALLS = {
     "getLogger": (r"_client/(?!application)|_calls/|_serving/|integrations/|simple", "SafeLogger"),
     "create_task|ensure_future": (
@@ -78,17 +62,6 @@ def _line_count(node: ast.stmt) -> int:
     return (node.end_lineno or node.lineno) - node.lineno + 1
 
 
-def code_prose(path: Path, module: ast.Module) -> Iterator[str]:
-    """Yield a module's comments, and its strings of three or more words."""
-    for node in ast.walk(module):
-        is_string = isinstance(node, ast.Constant) and isinstance(node.value, str)
-        if is_string and node.value.count(" ") >= 2:
-            yield node.value
-    with tokenize.open(path) as file:
-        tokens = tokenize.generate_tokens(file.readline)
-        yield from (token.string for token in tokens if token.type == tokenize.COMMENT)
-
-
 def names_of_tests(module: ast.Module) -> list[str]:
     """Return the names of a module's test functions."""
     return [
@@ -106,35 +79,10 @@ def name_problems(name: str) -> Iterator[str]:
         yield f"{name} has over {TEST_NAME_LENGTH_MAX} characters. State one behavior briefly."
 
 
-def docs_prose() -> Iterator[str]:
-    """Yield the text of each English page, without its code blocks."""
-    names = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")
-    for page in (
-        *ROOT.glob("docs/**/*.md"),
-        *ROOT.glob("design/*.md"),
-        *(ROOT / name for name in names),
-    ):
-        if page.parent.name != "zh":
-            yield re.sub(r"```.*?```", " ", page.read_text(encoding="utf-8"), flags=re.DOTALL)
-
-
-def overused_words(texts: list[str]) -> Iterator[str]:
-    """Yield a message for each word limit that the texts exceed together."""
-    words = " ".join(texts).split()
-    for pattern, limit in WORD_LIMITS.items():
-        count = len(re.findall(rf"\b(?:{pattern})\b", " ".join(words), re.IGNORECASE))
-        if count * 10_000 > limit * len(words):
-            yield (
-                f"{pattern!r} occurs {count} times in {len(words)} words, but the limit is {limit} "
-                "per 10,000. Rewrite those sentences as CONTRIBUTING.md describes."
-            )
-
-
 def missing_paths() -> Iterator[str]:
     """Yield the files and directories that the map or the recipes name but that do not exist."""
-    _, recipes = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("## Adding a feature")
-    text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
-    text += recipes.partition("## Before you submit")[0]
+    pages = "ARCHITECTURE.md", "design/recipes.md"
+    text = "".join((ROOT / page).read_text(encoding="utf-8") for page in pages)
     for path in re.findall(r"`([a-z_][a-z_/-]*(?:/|\.(?:pyi?|md|txt|c|h)))`", text):
         if not any((base / path).exists() for base in (ROOT, PACKAGE, PACKAGE / "_server")):
             yield path
@@ -143,27 +91,18 @@ def missing_paths() -> Iterator[str]:
 def main() -> int:
     """Print every problem, and return 1 if there are any."""
     problems = [
-        f"ARCHITECTURE.md or CONTRIBUTING.md: {path} does not exist." for path in missing_paths()
+        f"ARCHITECTURE.md or design/recipes.md: {path} does not exist." for path in missing_paths()
     ]
-    prose: list[str] = []
     for path in sorted(PACKAGE.rglob("*.py")):
         module = ast.parse(path.read_bytes())
         where = path.relative_to(ROOT)
         problems += (f"{where}: {problem}" for problem in module_problems(module, path.stem))
         inner = path.relative_to(PACKAGE).as_posix()
         problems += (f"{where}: {problem}" for problem in client_problems(module, inner))
-        prose += code_prose(path, module)
-    problems += (f"src/waypost: {problem}" for problem in overused_words(prose))
-    prose = []
     for path in sorted({*(ROOT / "tests").rglob("*.py"), *(ROOT / "simulator").rglob("*.py")}):
         module = ast.parse(path.read_bytes())
         for name in names_of_tests(module):
             problems += (f"{path.relative_to(ROOT)}: {problem}" for problem in name_problems(name))
-            prose.append(name.replace("_", " "))
-        if not path.samefile(__file__):  # This module quotes the words.
-            prose += code_prose(path, module)
-    problems += (f"tests: {problem}" for problem in overused_words(prose))
-    problems += (f"docs: {problem}" for problem in overused_words(list(docs_prose())))
     for problem in problems:
         print(problem)
     return 1 if problems else 0

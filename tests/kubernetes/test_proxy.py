@@ -66,7 +66,7 @@ def next_versions(shop: Namespace) -> set[str]:
 @pytest.fixture
 def shop(release: Release, new_namespace: Callable[[], Namespace]) -> Namespace:
     """A secured registry with the guide's plan, both services, and their consumer."""
-    assert IMAGE, "TEST_GO_IMAGE is not set. Build that image as CONTRIBUTING.md describes."
+    assert IMAGE, "TEST_GO_IMAGE is not set. Build that image as design/testing.md describes."
     release.upgrade("replicas=3")
     declare = f"cd /tmp; cat > orders.toml; {GUIDE.command('waypost apply')}"
     release.namespace.execute("waypost-0", declare, GUIDE.files["orders.toml"].encode())

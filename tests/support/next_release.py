@@ -1,7 +1,7 @@
 """Imitate a later release of Waypost that supports one more cluster version.
 
 Upgrades involve two releases, and only one exists at a time. The imitation also shows that adding a
-version needs no more changes than CONTRIBUTING.md lists.
+version needs no more changes than design/recipes.md lists.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The entry point. See "The whole deployment" in CONTRIBUTING.md."""
+"""The entry point. See "The whole deployment" in design/testing.md."""
 
 import signal
 import sys

@@ -70,7 +70,7 @@ def install() -> None:
 def main() -> int:
     """Run the tests, and return pytest's exit code."""
     if missing := [name for name in PROGRAMS if not shutil.which(name)]:
-        sys.exit(f"Cannot find {', '.join(missing)}. See CONTRIBUTING.md for the packages.")
+        sys.exit(f"Cannot find {', '.join(missing)}. See .ci/packages.sh for the packages.")
     if not (HOME / "built").exists():
         build()
     install()
