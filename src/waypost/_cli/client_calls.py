@@ -127,10 +127,10 @@ def is_listed(registry: "waypost.Registry", service: str) -> bool:
     return core_of(registry).namespace.name in ("", namespace_of(service))
 
 
-def namespace_notes(registry: "waypost.Registry") -> list[str]:
-    """Return the note below a list that shows only one namespace."""
+def namespace_notes(registry: "waypost.Registry", verb: str = "shown") -> list[str]:
+    """Return a note if a command covers only one namespace. The client must have connected."""
     name = core_of(registry).namespace.name
-    return [f"Only the namespace {name} is shown. Use --namespace / for all."] if name else []
+    return [f"Only the namespace {name} is {verb}. Use --namespace / for all."] if name else []
 
 
 def run(work: Work, what: str, server: str) -> int | None:

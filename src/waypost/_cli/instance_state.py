@@ -8,7 +8,7 @@ import msgspec
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command, in_namespace
+from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
 from waypost._cli.describe import details_of
 from waypost._cli.options import duration
 from waypost._cli.overrides import undo_command
@@ -157,8 +157,8 @@ async def drain(
 
 def _warn_of_namespace(registry: "waypost.Registry") -> None:
     """Warn that a host may have other instances. The client must have connected."""
-    if name := core_of(registry).namespace.name:
-        warn(f"--host selects only instances in the namespace {name}. Use --namespace / for all.")
+    for note in namespace_notes(registry, "searched for this host"):
+        warn(note)
 
 
 async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:

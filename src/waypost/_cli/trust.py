@@ -150,6 +150,7 @@ def remove(name: str, server: str) -> int | None:
 
 async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) -> int:
     if replaces:
+        # The name only shortens the list of identities. The response still has all rules.
         for existing in (await request_access(server, AccessRequest("list", rule.name))).rules:
             if existing.name == rule.name:
                 require_namespace_option(existing.grants)

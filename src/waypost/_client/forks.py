@@ -161,10 +161,12 @@ def _run_callbacks() -> None:
 
 
 _private_sockets: Final[set[Any]] = set()
-_callbacks: list[Callable[[], object]] = [hub_cleanups.clear, _release_sockets]
+_callbacks: list[Callable[[], object]] = []
 _c_callbacks: list[object] = []
 """References that keep callbacks alive while the C library may call them."""
 _pid = os.getpid()
+after_fork(hub_cleanups.clear)
+after_fork(_release_sockets)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_run_callbacks)
 if running_uwsgi():

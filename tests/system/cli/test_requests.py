@@ -182,7 +182,7 @@ def test_host_drain_warns_that_it_covers_one_namespace(cli: Cli, server: str) ->
     for command in ["drain"], ["drain", "--undo"]:
         result = cli.run(*command, "--host", "127.1.9.1", "--namespace", "staging", server=server)
 
-        assert "only instances in the namespace staging" in result.err
+        assert "Only the namespace staging is searched" in result.err
 
 
 def test_host_is_drained_and_returned(cli: Cli, server: str, registry: BlockingRegistry) -> None:
