@@ -209,7 +209,7 @@ async def abort(registry: "waypost.Registry", name: str) -> None:
 async def promote(registry: "waypost.Registry", name: str, version: str) -> None:
     """Accept a version at once, even if it was rejected or has not started.
 
-    VERSION defaults to that of the latest rollout of the service NAME.
+    VERSION defaults to that of the latest rollout of the service NAME, unless it was rejected.
     """
     _Display().finish(await registry.promote_rollout(name, version))
 

@@ -669,7 +669,8 @@ class Registry:
             Invalid: The service name or the version is malformed.
             Denied: The token may not operate this service.
             UnknownRollout: No version was given, and the service has no rollout.
-            Rejected: Another version is being rolled out.
+            Rejected: Another version is being rolled out, or no version was given and the
+                latest one was rejected.
             Unavailable: The registry did not respond in time.
         """
         validate_types(version=version)

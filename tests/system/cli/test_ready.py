@@ -20,7 +20,7 @@ def test_exit_code_gives_the_verdict(cli: Cli) -> None:
             run("rollout", "abort", "orders")
             assert "'waypost rollout /orders --to 2'" in waiting.read_json()["why"]
             assert waiting.wait().code == 5
-        run("rollout", "promote", "orders")
+        run("rollout", "promote", "orders", "2")
         assert run("ready", "orders").code == 0
 
 

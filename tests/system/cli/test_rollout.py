@@ -70,7 +70,7 @@ def test_promote_accepts_a_canary_or_a_rejected_version(
     start(cli, server, name)
     cli.run("rollout", before, name, server=server)
 
-    assert "completed (promoted)" in cli.show("rollout", "promote", name, server=server).out
+    assert "completed (promoted)" in cli.show("rollout", "promote", name, "3", server=server).out
 
     status = cli.run("rollout", "status", name, server=server)
     assert (status.code, status.json["shares"]["3"]) == (0, 20)

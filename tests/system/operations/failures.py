@@ -357,7 +357,7 @@ def roll_out_an_unhealthy_version(lab: Lab) -> Iterator[NodeProcess]:
     node = start_rollout(lab, stall_timeout_ms=1_000)
     lab.register(node, "orders", "new", version="2", health="starting")
     yield node
-    assert lab.run(node, "rollout", "promote", "orders")[0] == 0
+    assert lab.run(node, "rollout", "promote", "orders", "2")[0] == 0
 
 
 @causes("RolloutPaused", "warning")

@@ -37,14 +37,16 @@ async def test_wait_returns_a_rollback(registry: waypost.Registry) -> None:
     assert (ended.state, "requires evidence" in ended.why) == ("rolled_back", True)
 
 
-@pytest.mark.parametrize(("given", "version"), [("", "2"), ("3", "3")])
-async def test_promote_accepts_a_version(
-    registry: waypost.Registry, given: str, version: str
+@pytest.mark.parametrize("version", ["2", "3"])
+async def test_promote_needs_a_version_after_a_rejection(
+    registry: waypost.Registry, version: str
 ) -> None:
     await registry.start_rollout("a", "2")
     await registry.abort_rollout("a")
 
-    status = await registry.promote_rollout("a", given)
+    with pytest.raises(waypost.Rejected, match="'waypost rollout promote /a 2'"):
+        await registry.promote_rollout("a")
+    status = await registry.promote_rollout("a", version)
 
     assert (status.version, status.state, status.label) == (version, "completed", "promoted")
 

@@ -33,7 +33,8 @@ class ActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: Text = ""
     """The version to act on, by default that of the latest rollout.
 
-    Only "promote" accepts another version, even one that has not started.
+    Only "promote" accepts another version, even one that has not started. To promote a rejected
+    version, name it.
     """
 
 

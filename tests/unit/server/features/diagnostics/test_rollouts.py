@@ -106,5 +106,5 @@ async def test_node_reports_a_rejected_version_until_it_is_promoted() -> None:
             "The rollout of web 2 was rolled back.",
             "Most healthy instances of web get no calls because of their version.",
         }
-        await client.promote_rollout("web")
+        await client.promote_rollout("web", "2")
         await wait_until(lambda: not problems(), "the problems have ended")

@@ -322,7 +322,7 @@ async def test_promote_accepts_a_version_at_once(is_rejected: bool) -> None:
         if is_rejected:
             assert (await web.act("abort")).shares == {"1": 100, "2": 0}
 
-        promoted = await web.act("promote")
+        promoted = await web.act("promote", "2" if is_rejected else "")
 
         assert (promoted.label, promoted.shares) == ("promoted", {"1": 50, "2": 50})
 

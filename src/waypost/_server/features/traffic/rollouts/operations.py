@@ -5,6 +5,7 @@ A client may retry any action. Starting a rollout again has no effect while it i
 
 import re
 from collections.abc import Callable
+from shlex import quote
 from typing import Final
 
 from msgspec.structs import asdict, replace
@@ -195,6 +196,13 @@ class RolloutOperations:
                 return in_state(rule, "running", "", now_ms)
             case "abort", "running" | "paused":
                 return in_state(rule, "aborted", "An operator aborted the rollout.", now_ms)
+            case "promote", "aborted" | "rolled_back" if not request.version:
+                # The rejection may have happened after the operator last read the status.
+                raise Rejected(
+                    f"Version {rollout.version} was rejected. To accept it anyway, name it, as in "
+                    f"'waypost rollout promote {command_argument(request.service)} "
+                    f"{quote(rollout.version)}'."
+                )
             case "promote", _:
                 why = "An operator accepted the version."
                 return in_state(rule, "completed", why, now_ms, label="promoted")
