@@ -28,7 +28,7 @@ from waypost._protocol.health_checks import CheckState
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.overrides import InstanceOverride
-from waypost._protocol.rollouts import RolloutStatus, VersionShare
+from waypost._protocol.rollouts import RolloutStatus, VersionShare, after_pause
 from waypost._protocol.routing import Split, shares_text, state_text
 from waypost._protocol.statuses import FAILURES, STATUSES
 from waypost._protocol.traffic import sources_text
@@ -257,6 +257,8 @@ def _rollout_text(rollout: RolloutStatus | None) -> str:
     parts.append(rollout.waiting or rollout.why)
     if rollout.decided_by:
         parts.append(f"Decided by: {', '.join(rollout.decided_by)}.")
+    if rollout.state == "paused":
+        parts.append(after_pause(rollout.service))
     return " ".join(parts).strip()
 
 

@@ -18,7 +18,7 @@ from waypost._cli.terminal import warn
 from waypost._client.rollouts import follow
 from waypost._protocol.durations import format_duration
 from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutStatus, VersionFigures, after_rejection
+from waypost._protocol.rollouts import RolloutStatus, VersionFigures, after_pause, after_rejection
 from waypost._protocol.routing import state_text
 from waypost._protocol.traffic import sources_text
 from waypost.errors import Denied, Invalid, Overloaded
@@ -308,8 +308,7 @@ def _reason(current: RolloutStatus) -> str:
     if current.decided_by:
         parts.append(f"Decided by: {', '.join(current.decided_by)}.")
     if current.state == "paused":
-        service = command_argument(current.service)
-        parts.append(f"To continue, run 'waypost rollout resume {service}'.")
+        parts.append(after_pause(current.service))
     if current.state in ("rolled_back", "aborted"):
         parts.append(after_rejection(current.service, current.version))
     return " ".join(parts)

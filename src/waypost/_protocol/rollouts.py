@@ -21,6 +21,11 @@ HOW_TO_REPORT: Final = (
 """The fix for a service whose callers do not report."""
 
 
+def after_pause(service: ServiceName) -> str:
+    """Return the advice for a rollout that is paused."""
+    return f"To continue, run 'waypost rollout resume {command_argument(service)}'."
+
+
 def after_rejection(service: ServiceName, version: str) -> str:
     """Return the advice for a version that was rejected."""
     return (

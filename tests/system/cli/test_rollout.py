@@ -97,6 +97,17 @@ def test_canary_without_calls_is_not_measured(cli: Cli, server: str, name: str) 
         assert ("not measured" in shown, "passed" in shown) == (True, False), shown
 
 
+def test_describe_says_how_to_resume(
+    cli: Cli, server: str, name: str, registry: BlockingRegistry
+) -> None:
+    registry.start_rollout(name, "3")
+    registry.pause_rollout(name)
+
+    shown = " ".join(cli.show("describe", name, server=server).out.split())
+
+    assert f"'waypost rollout resume /{name}'" in shown
+
+
 def test_describe_gives_the_reason_for_each_share(
     cli: Cli, server: str, name: str, registry: BlockingRegistry
 ) -> None:
