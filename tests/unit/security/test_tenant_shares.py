@@ -239,6 +239,18 @@ def test_clients_of_one_tenant_hide_none_of_another(monkeypatch: pytest.MonkeyPa
     assert len(seen) <= 16
 
 
+def test_departures_of_one_tenant_hide_none_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(seen_clients, "_DEPARTED_MAX", 4)
+    clients = seen_clients.SeenClients(Mock(), [], lambda: 1)
+    for name in ("early", *SUBJECTS, "late"):
+        client = Mock(client_id=name)
+        client.principal.identity.name, client.principal.needs.resolved = name, ["orders"]
+        clients.note_departure(client)
+
+    remembered = {each for tenant in clients.departed.values() for each in tenant}
+    assert remembered == {"early", *SUBJECTS[-2:], "late"}
+
+
 def test_expired_jwts_of_one_rule_hide_none_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(refused_logins, "IDENTITIES_MAX", 16)
     node = Mock(clock=lambda: 0, catalog=Feed().catalog)

@@ -146,9 +146,10 @@ class InUseCheck:
             if effect := self._effect_on(client, loss, is_lost):
                 lines.append(f"{self._clients.describe(client)} and {effect}")
         lines += await self._disconnected(loss, self._node.name, sessions)
+        left = [each for tenant in self._clients.departed.values() for each in tenant.items()]
         departed = {
             key: f"{client.identity} at {client.address} {effect}"
-            async for key, client in cooperatively(list(self._clients.departed.items()))
+            async for key, client in cooperatively(left)
             if (effect := self._effect_on(client, loss, is_lost))
         }
         connected = self._clients.connected_ids(loss.grants)

@@ -15,7 +15,7 @@ from waypost._protocol.ip import is_loopback
 from waypost._server.registry.auth.needs import RESOLVE, Needs
 from waypost._server.registry.auth.principals import LastRequest, Principal, identity_name
 from waypost._server.registry.node import Node
-from waypost._server.tenants import SharedLimit
+from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.model import ServiceName, namespace_of, qualified
 
 HTTP: Final = "http"
@@ -76,8 +76,8 @@ class SeenClients:
         self._node, self._present, self.clock = node, present, clock
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
         self._shares = SharedLimit(_RECENT_MAX)
-        self.departed: dict[str, SeenClient] = {}
-        """The native clients that have left most recently, by id. They may use another node now."""
+        self.departed: dict[str, dict[str, SeenClient]] = {}
+        """The native clients that left last, by tenant and id. They may use another node now."""
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
         self._dns = Needs()
         self.dns_lookups: dict[tuple[ServiceName, ...], str] = {}
@@ -115,11 +115,12 @@ class SeenClients:
         names = [name for name in principal.needs.resolved if self._node.catalog.service(name)]
         if not names:
             return
-        if len(self.departed) >= _DEPARTED_MAX:
-            del self.departed[next(iter(self.departed))]
+        if sum(map(len, self.departed.values())) >= _DEPARTED_MAX:
+            self._forget_departure()
         needs = Needs()
         needs.resolved = dict.fromkeys(names)
-        self.departed[client.client_id] = SeenClient(
+        of_tenant = self.departed.setdefault(tenant_of(principal.identity.name), {})
+        of_tenant[client.client_id] = SeenClient(
             principal.identity.name, b"", client.address, client.protocol, needs=needs
         )
 
@@ -163,6 +164,13 @@ class SeenClients:
             f"{client.identity} at {client.address} connects to {self._node.name} over "
             f"{client.protocol} {client.insecure_reason}"
         ).rstrip()
+
+    def _forget_departure(self) -> None:
+        """Remove the oldest entry of the largest tenant, so that no tenant can hide the others."""
+        largest = max(self.departed.values(), key=len)
+        oldest = largest.pop(next(iter(largest)))
+        if not largest:
+            del self.departed[tenant_of(oldest.identity)]
 
     def _drop(self, key: _Key) -> None:
         if known := self._recent.pop(key, None):
