@@ -216,15 +216,16 @@ def _temporary_directory() -> Path | None:
     return base / f"waypost-{user()}" if user else None
 
 
-def _claim(directory: Path) -> bool:
-    """Create a directory if necessary, and return True if only this user has access to it."""
+def _claim(directory: Path) -> str:
+    """Create a private directory if necessary. Return the reason why it is unusable, or ""."""
     try:
         directory.mkdir(mode=0o700, exist_ok=True)
         status = directory.lstat()
-    except OSError:
-        return False
+    except OSError as error:
+        return f"cannot be created ({error.strerror})"
     is_own = sys.platform != "win32" and status.st_uid == os.geteuid()
-    return is_own and stat.S_ISDIR(status.st_mode) and not status.st_mode & 0o077
+    is_private = is_own and stat.S_ISDIR(status.st_mode) and not status.st_mode & 0o077
+    return "" if is_private else "is not a private directory of this user"
 
 
 class ServiceCache:
@@ -241,7 +242,7 @@ class ServiceCache:
         self._directory = directory
         self._registry = registry
         self._is_temporary = directory is not None and directory == _temporary_directory()
-        self._is_refused = False
+        self._why_unusable = ""
         has_files = directory is not None and self._is_safe(directory)
         self.names = RememberedNames(self._path("").with_suffix(".names") if has_files else None)
         self._remembered: tuple[dict[ServiceName, CachedService], ...] = {}, {}
@@ -385,8 +386,9 @@ class ServiceCache:
 
         Every use repeats the check, because the system deletes old temporary directories.
         """
-        self._is_refused |= self._is_temporary and not _claim(directory)
-        return not self._is_refused
+        if self._is_temporary and not self._why_unusable:
+            self._why_unusable = _claim(directory)
+        return not self._why_unusable
 
     def _read(self, service: ServiceName) -> CachedService | None:
         if self._directory is None or not self._is_safe(self._directory):
@@ -413,8 +415,8 @@ class ServiceCache:
             return
         if not self._is_safe(self._directory):
             self._complain(
-                f"Cannot write the service cache, because {self._directory} is not a private "
-                "directory of this user. Set $XDG_CACHE_HOME to a writable directory."
+                f"Cannot write the service cache, because {self._directory} {self._why_unusable}. "
+                "Set $XDG_CACHE_HOME to a writable directory."
             )
             return
         try:

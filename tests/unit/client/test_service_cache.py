@@ -226,6 +226,16 @@ async def test_user_without_home_uses_only_a_private_directory(
     assert len(list(directory.iterdir())) == 1
 
 
+async def test_warning_names_a_missing_temporary_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+
+    await write_cache(tmp_path / "missing" / f"waypost-{os.geteuid()}", "orders")
+
+    assert "cannot be created (No such file or directory). Set $XDG_CACHE_HOME" in caplog.text
+
+
 async def test_lanes_displace_no_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_cache, "FILES_MAX", 2)
     monkeypatch.setattr(service_cache, "REMEMBERED_MAX", 2)
