@@ -37,6 +37,10 @@ _MESSAGES: Final[dict[Reason, str]] = {
         "There is no usable instance of {0}, because the instances are starting or were taken out "
         "of use."
     ),
+    "required": (
+        "There is no usable instance of {0}, which the configuration declares. Its instances are "
+        "starting or were taken out of use."
+    ),
     "bad calls": "Not all instances of {0} serve their calls.",
     "too few": "There are fewer usable instances of {0} than the configuration declares.",
     "partly silent": "Most instances of {0}, or of its main version, are suspect.",
@@ -48,7 +52,7 @@ _CALL_ERRORS: Final = {
     NO_INSTANCE: " The callers find no instance.",
 }
 _DEGRADED: Final = ("bad calls", "too few", "partly silent", "impaired")
-_ERRORS: Final = ("crashed", "declared", "lost", "suspect", "bad calls")
+_ERRORS: Final = ("crashed", "declared", "lost", "suspect", "required", "bad calls")
 """The reasons that are errors. A called service is not, because any client can invent a name."""
 _DEPTH_MAX: Final = 8
 """The longest chain of failing services that is ordered. The limit also ends a cycle."""

@@ -38,7 +38,7 @@ from waypost.model import (
 )
 
 Reason = Literal[
-    "crashed", "declared", "called", "lost", "suspect", "out of use",
+    "crashed", "declared", "called", "lost", "suspect", "out of use", "required",
     "bad calls", "too few", "partly silent", "impaired",
 ]  # fmt: skip
 """Why a service is down (first line) or degraded (second line)."""
@@ -119,6 +119,8 @@ class ServiceStates:
         if not health.pickable:
             cause = missing = self._missing.cause_of(name)
             reason = self._why_unusable(name, instances) if health.instances else missing
+            if reason == "out of use" and minimum:
+                reason = "required"
             state = "down" if reason else "absent"
         else:
             faults = yield from self._instance_faults(name)

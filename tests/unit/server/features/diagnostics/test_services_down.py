@@ -1,4 +1,4 @@
-"""A service without a healthy instance is an error only if it has lost its instances."""
+"""A service without a healthy instance is an error only if it is declared or has lost instances."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -9,7 +9,8 @@ import pytest
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from waypost._cli.history import rows_of
-from waypost._protocol.commands import Deregister, Expire, PutCheck, Suspect
+from waypost._protocol.commands import Apply, Deregister, Expire, PutCheck, Suspect
+from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.diagnostics import PastChanges
 from waypost._protocol.health_checks import Check
 from waypost._server.features.diagnostics import monitor
@@ -18,6 +19,7 @@ from waypost.model import Health, Instance
 LOST = "error", "There is no usable instance of web, because the instances have expired"
 CRASHED = "error", "There is no instance of web, because the last one has crashed"
 OUT_OF_USE = "warning", "There is no usable instance of web, because the instances are starting"
+REQUIRED = "error", "There is no usable instance of web, which the configuration declares"
 SUSPECT = "error", "Only suspect instances of web are left"
 IMPAIRED = "warning", "The state of web is degraded. Instance 2 on web.invalid is suspect"
 PARTLY_SILENT = "warning", "Most instances of web, or of its main version, are suspect"
@@ -65,6 +67,16 @@ async def test_expired_service_is_an_error_until_an_instance_is_usable(server: L
     await expect(server, OUT_OF_USE)
     await server.request("/api/v1/services/web/instances/new", method="DELETE")
     await expect(server)
+
+
+@pytest.mark.parametrize(("minimum", "problem"), [(0, OUT_OF_USE), (1, REQUIRED)])
+async def test_drained_service_is_an_error_if_it_has_a_declared_minimum(
+    server: LocalServer, minimum: int, problem: tuple[str, str]
+) -> None:
+    await server.register("web", "drained", health="draining")
+    await expect(server, OUT_OF_USE)
+    await server.registry.write([Apply("file", {"web": DeclaredService(min_instances=minimum)})])
+    await expect(server, problem)
 
 
 async def test_deregistration_retires_an_expired_service(server: LocalServer) -> None:
