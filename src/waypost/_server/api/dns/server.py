@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import logging
 import socket
 import time
 from typing import Final
@@ -10,6 +11,7 @@ from typing import Final
 import msgspec
 
 from waypost._client.rng import random
+from waypost._log_limit import LogLimit
 from waypost._protocol.agent_wire import AgentQuery, AgentReply
 from waypost._protocol.credentials import DNS, AuthMode
 from waypost._server.api.dns.answer_copy import AnswerCopy
@@ -53,6 +55,10 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.tls_listener import listen_on_loopback
 
+log = logging.getLogger("waypost.api.dns")
+
+_REFUSALS_PER_MINUTE: Final = 5
+"""How many refused names are logged. The number is small, because DNS needs no token."""
 _BIND_ATTEMPTS: Final = 16
 """How many random TCP ports to try when looking for a port that is also free for UDP.
 
@@ -83,7 +89,9 @@ class DnsServer:
         self._registry = registry
         self._counts = DnsMetrics()
         self._known = CatalogView(registry.unfiltered, address)
-        self._zone = Zone(self._known, settings, random, registry.unfiltered.site_names[1:])
+        self._refusals = LogLimit(_REFUSALS_PER_MINUTE, 60)
+        other_sites = registry.unfiltered.site_names[1:]
+        self._zone = Zone(self._known, settings, random, other_sites, self._log_refusal)
         self._forwarder = Forwarder(settings.forward) if settings.forward else None
         self._replies = Replies(
             self._known,
@@ -107,6 +115,16 @@ class DnsServer:
         # A resolver's search list turns any host, such as "example.com", into a service name.
         if "." not in services[0]:
             self._registry.node.observers.consumers.note_lookup(services[0], DNS)
+
+    def _log_refusal(self, services: list[str]) -> None:
+        # A name with many labels has many meanings, and two of them cover "TAG.SERVICE".
+        names = " or ".join(map(repr, services[:2]))
+        if self._refusals.admit(DNS, time.monotonic(), names):
+            log.info(
+                "Refused a DNS query for %s, which the identity 'dns' may not resolve. To serve "
+                "the name, add it to that identity's --resolve grants with 'waypost allow'.",
+                names,
+            )
 
     async def start(self) -> tuple[str, int]:
         """Start listening and return the bound host and port."""

@@ -223,8 +223,13 @@ class Zone:
         settings: DnsSettings,
         random: Callable[[], float],
         other_sites: Sequence[str] = (),
+        on_hidden: Callable[[list[str]], None] = lambda _: None,
     ) -> None:
-        """Create a zone. ``random`` must return numbers in the range [0, 1)."""
+        """Create a zone. ``random`` must return numbers in the range [0, 1).
+
+        ``on_hidden`` receives the services for which a query was refused, even if none exists.
+        """
+        self._on_hidden = on_hidden
         self._known = known
         self._random = random
         self._settings = settings
@@ -298,10 +303,11 @@ class Zone:
     def _service(
         self, question: Question, candidates: tuple[Candidate, ...], scope: DnsScope | None
     ) -> ZoneAnswer | LargeAnswer:
-        count = len(candidates)
+        hidden: list[str] = []
         if scope is not None:
-            full = (_with_full_name(each, scope) for each in candidates)
-            candidates = tuple(each for each in full if not self._known.hides(each.service, scope))
+            full = [_with_full_name(each, scope) for each in candidates]
+            hidden = [each.service for each in full if self._known.hides(each.service, scope)]
+            candidates = tuple(each for each in full if each.service not in hidden)
         names = tuple(candidate.service for candidate in candidates)
         if self._known.awaits_providers(names):
             return ZoneAnswer(SERVFAIL, is_ours=False)
@@ -310,7 +316,8 @@ class Zone:
             if registered is not None:
                 break
         else:
-            if len(names) < count:
+            if hidden:
+                self._on_hidden(hidden)
                 return ZoneAnswer(REFUSED, is_ours=False)
             return self._negative(question, NXDOMAIN, services=names)
         steps = self._instances(question, candidate, names)

@@ -1,5 +1,6 @@
 """Tests for the DNS API of a secured registry, where queries cannot carry a token."""
 
+import pytest
 from dnslib import RCODE
 
 from tests.support.dns_client import DnsClient, running_dns
@@ -11,6 +12,17 @@ from waypost._protocol.identities import Grants
 
 async def code(dns: DnsClient, name: str) -> str:
     return str(RCODE[(await dns.query(name)).header.rcode])
+
+
+async def test_node_logs_the_first_refused_names(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "waypost.api.dns")
+    async with running_dns() as dns:
+        await enforce(dns.server, {})
+        for name in "aabcdefg":
+            assert await code(dns, f"{name}.service.staging.ns.consul") == "REFUSED"
+
+    lines = [each for each in caplog.messages if "'dns' may not resolve" in each]
+    assert [each.split("'")[1] for each in lines] == [f"staging/{name}" for name in "abcde"]
 
 
 async def test_dns_resolves_only_what_its_grants_allow() -> None:
