@@ -11,7 +11,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
 from waypost._cli.describe import details_of
 from waypost._cli.options import duration
-from waypost._cli.overrides import undo_command
+from waypost._cli.overrides import UNDO_DRAIN, instance_command
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._protocol.commands import Deregister
@@ -108,11 +108,6 @@ def _drain_action(arguments: dict[str, Any]) -> str:
     help="How long to wait for consumers to confirm the drain of each instance.",
 )
 @click.option("--undo", is_flag=True, help="Return the instances to service.")
-@click.option(
-    "--overrides",
-    is_flag=True,
-    help="With --undo, also remove the weight and the metadata that an operator has set.",
-)
 @client_command(_drain_action)
 async def drain(
     registry: "waypost.Registry",
@@ -122,7 +117,6 @@ async def drain(
     reason: str,
     deadline: float,
     undo: bool,
-    overrides: bool,
 ) -> int:
     """Stop new calls to the instance ID of the service NAME, and wait for consumers to confirm.
 
@@ -149,7 +143,7 @@ async def drain(
     if not undo:
         return max([await _drain(registry, *key, deadline, reason) for key in keys])
     for key in keys:
-        await (registry.remove_override if overrides else registry.undrain)(*key)
+        await registry.undrain(*key)
         words = f"{'/'.join(key)} is no longer drained by an operator. It gets calls if healthy."
         output.print_event(words, "undrained", service=key[0], id=key[1])
     return exits.OK
@@ -199,7 +193,7 @@ async def _drain(
 ) -> int:
     drained = await registry.drain(name, instance_id, deadline, why=reason)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
-    undo = undo_command(await core_of(registry).full_name(name), instance_id)
+    undo = instance_command(UNDO_DRAIN, await core_of(registry).full_name(name), instance_id)
     output.print_event(
         f"Drained {name}/{instance_id}, {confirmation}. "
         "Clients that poll or cache, such as Spring, are not counted. "

@@ -43,6 +43,7 @@ GROUPS: Final = {
         "register": "waypost._cli.run.register:register",
         "deregister": "waypost._cli.instance_state:deregister",
         "drain": "waypost._cli.instance_state:drain",
+        "override": "waypost._cli.overrides:change_override",
         "split": "waypost._cli.split:split",
         "rollout": "waypost._cli.rollout:rollout",
         "ready": "waypost._cli.ready:ready",

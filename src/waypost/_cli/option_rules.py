@@ -54,11 +54,8 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),
     ),
     "deregister": (Excludes("--machine", "NAME --namespace"),),
-    "drain": (
-        Excludes("--host", "NAME --overrides"),
-        Excludes("--undo", "--reason --deadline"),
-        Needs("--overrides", "--undo"),
-    ),
+    "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
+    "override": (Excludes("--remove", "--weight --meta"),),
     "register": (Needs("--check-interval", "--check"), Excludes("--ttl=0", "--ready-port")),
     "run": (
         Needs("--check-interval", "--check"),

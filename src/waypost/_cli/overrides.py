@@ -1,6 +1,7 @@
-"""Show the drains, weights and metadata that operators have set, and how to undo them."""
+"""The ``waypost override`` command, and the list of the values that operators have set."""
 
 import shlex
+from typing import Final
 
 import click
 from msgspec.structs import replace
@@ -8,9 +9,63 @@ from msgspec.structs import replace
 import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command, in_namespace
+from waypost._cli.options import distinct_keys, pair
 from waypost._cli.terminal import warn
+from waypost._client.registry import core_of
 from waypost._protocol.overrides import InstanceOverride
 from waypost.model._names import command_argument
+
+UNDO_DRAIN: Final = "drain --undo"
+_REMOVE: Final = "override --remove"
+
+
+@click.command("override", short_help="Change an instance's weight or metadata, or reset them.")
+@click.argument("name")
+@click.argument("instance_id", metavar="ID")
+@click.option(
+    "--weight",
+    type=float,
+    help="The instance's share of traffic relative to other instances, whose default is 1.",
+)
+@click.option(
+    "--meta",
+    type=pair,
+    callback=distinct_keys,
+    metavar="KEY=VALUE",
+    multiple=True,
+    help="A metadata entry to add or replace. Can be repeated.",
+)
+@click.option(
+    "--remove", is_flag=True, help="Restore the provider's weight and metadata. A drain remains."
+)
+@client_command("change the override of {name}/{instance_id}")
+async def change_override(
+    registry: "waypost.Registry",
+    name: str,
+    instance_id: str,
+    weight: float | None,
+    meta: tuple[tuple[str, str], ...],
+    remove: bool,
+) -> None:
+    """Change the weight or the metadata of the instance ID of the service NAME while it runs.
+
+    The values outlast a restart of the provider. They end with --remove, or when the instance has
+    not been registered for two minutes. To stop all calls to an instance, use 'waypost drain'.
+
+    \b
+    Exit codes: 0 success, 1 unknown instance.
+    """
+    if remove:
+        await registry.remove_override(name, instance_id, "weight", "meta")
+        words = f"{name}/{instance_id} now has its provider's weight and metadata."
+        output.print_event(words, "override-removed", service=name, id=instance_id)
+    elif weight is not None or meta:
+        await registry.override(name, instance_id, weight=weight, meta=dict(meta))
+        undo = instance_command(_REMOVE, await core_of(registry).full_name(name), instance_id)
+        words = f"Set the override of {name}/{instance_id}. Undo: {undo}"
+        output.print_event(words, "override-set", service=name, id=instance_id)
+    else:
+        raise click.UsageError("No change was given. Pass --weight, --meta or --remove.")
 
 
 @click.command(
@@ -39,16 +94,15 @@ def override_text(override: InstanceOverride) -> str:
         values.append(f"weight {override.weight:g}")
     if override.enabled:
         values.append("enabled")
-    undo = undo_command(override.service, override.id)
     if override.enabled is False:
         values.append(f"drained ({override.why})" if override.why else "drained")
-    else:
-        undo += " --overrides"
     if override.expires_in_ms is not None:
         values.append(f"not registered, expires {output.expiry_text(override.expires_in_ms)}")
+    command = _REMOVE if override.enabled is None else UNDO_DRAIN
+    undo = instance_command(command, override.service, override.id)
     return f"{override.service}/{override.id} at {override.host}: {', '.join(values)}. Undo: {undo}"
 
 
-def undo_command(service: str, instance_id: str) -> str:
-    """Return the command that ends a drain. ``service`` is a full name."""
-    return f"waypost drain --undo {command_argument(service)} {shlex.quote(instance_id)}"
+def instance_command(command: str, service: str, instance_id: str) -> str:
+    """Return a command line that acts on an instance. ``service`` is a full name."""
+    return f"waypost {command} {command_argument(service)} {shlex.quote(instance_id)}"

@@ -35,7 +35,8 @@ resolve: --one --health --lane
 list services: --site
 status: --details
 history: --since --limit
-drain: --deadline --host --reason --undo --overrides
+drain: --deadline --host --reason --undo
+override: --weight --meta --remove
 deregister: --machine
 split: --remove
 rollout start: --to --steps --hold --max-slowdown --deadline --no-wait
@@ -111,6 +112,7 @@ def test_rules_name_only_existing_options() -> None:
         ("register a --port 1 --check-interval 1s", "--check-interval"),
         ("run --linger 0 -- no-such-program", "--linger"),
         ("register a --port 1 --meta k=1 --meta k=2", "--meta"),
+        ("override a b --remove --weight 0", "--weight"),
         ("secure --back --anyway", "--anyway"),
         ("serve --backup-dir backups", "--backup-dir"),
         ("serve --join 127.0.0.1:1", "--join"),

@@ -133,6 +133,24 @@ def test_overrides_are_shown_with_the_command_that_undoes_them(
     }
 
 
+def test_override_changes_and_restores_values_but_keeps_a_drain(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    def after(*options: str) -> tuple[object, ...]:
+        assert cli.run("override", "heavy", "h1", *options, server=server).code == 0
+        (record,) = registry.resolve("heavy", health="any").records
+        return record.health, record.instance.weight, record.instance.meta
+
+    registry.register("heavy", id="h1", host="127.1.0.1", port=1, ttl=0, weight=2)
+
+    assert after("--weight", "0.5") == ("passing", 0.5, {})
+    assert after("--meta", "rack=7") == ("passing", 0.5, {"rack": "7"})
+    registry.drain("heavy", "h1")
+    assert after("--remove") == ("draining", 2, {})
+    assert cli.run("override", "heavy", "h1", server=server).code == 64
+    assert cli.run("override", "heavy", "h2", "--weight", "1", server=server).code == 1
+
+
 def test_unconfirmed_drain_exits_with_5(cli: Cli, server: str, registry: BlockingRegistry) -> None:
     registry.register("unseen", id="u1", host="127.1.0.1", port=1, ttl=0)
     started, ended = threading.Event(), threading.Event()
