@@ -36,6 +36,7 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
 
 @click.command(short_help="Show recent changes and their causes.")
 @click.argument("name", default="")
+@click.option("--id", "only_id", default="", help="Only show changes to the instance with this id.")
 @click.option(
     "--since",
     "since_ms",
@@ -50,7 +51,7 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
 )
 @client_command("read the history")
 async def history(
-    registry: "waypost.Registry", name: str, since_ms: int | None, limit: int | None
+    registry: "waypost.Registry", name: str, only_id: str, since_ms: int | None, limit: int | None
 ) -> None:
     """Show recent changes to the instances, split and call settings of NAME, or of all services.
 
@@ -64,7 +65,7 @@ async def history(
     limit = limit or (20 if since_ms is None else 1 << 30)
     changes, before = list[PastEvent](), 0
     while len(changes) < limit:
-        request = Inspect("history", name, "", since_ms or 0, before, min(limit, LIMIT_MAX))
+        request = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
         page = msgspec.json.decode(await core_of(registry).inspect(request), type=PastChanges)
         changes += newest_first(page)
         if not page.is_complete:

@@ -56,9 +56,12 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "deregister": (Excludes("--machine", "NAME --namespace"),),
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
     "override": (Excludes("--remove", "--weight --meta"),),
-    "register": (Needs("--check-interval", "--check"), Excludes("--ttl=0", "--ready-port")),
+    "register": (
+        Needs("--check-interval --check-timeout", "--check"),
+        Excludes("--ttl=0", "--ready-port"),
+    ),
     "run": (
-        Needs("--check-interval", "--check"),
+        Needs("--check-interval --check-timeout", "--check"),
         Needs("--port --host --id --weight --tag --meta --ttl --check --mcp --a2a", "NAME"),
         Needs("--drain --linger --stop-signal --load-from --ready-port", "NAME"),
         Needs("--allow-host --upstream-ca", "--upstream"),

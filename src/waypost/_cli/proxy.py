@@ -143,7 +143,7 @@ def serving(
         os.environ[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
     if options.get("lane"):
         os.environ[LANE_VARIABLE] = options["lane"]
-    balancer = Balancer(options["server"])
+    balancer = Balancer(options["server"], near=options.get("zone") or None)
     try:
         with Proxy(upstreams, balancer, options["allow_host"], options["upstream_ca"]) as server:
             yield server

@@ -10,7 +10,7 @@ from waypost._balance import DEFAULT_POLICY, ServicePool
 from waypost._balance.refusal import why_none
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
-from waypost._cli.options import Word
+from waypost._cli.options import Word, distinct_keys, pair
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._client.rng import random
@@ -31,6 +31,18 @@ from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable, lane_name, validate
     help="Only show instances in this health state. 'resolvable' matches the instances that "
     "should receive traffic, and 'any' matches all.",
 )
+@click.option(
+    "--tag", "tags", multiple=True, help="Only show instances with this tag. Can be repeated."
+)
+@click.option("--zone", default="", help="Only show instances in this zone.")
+@click.option(
+    "--meta",
+    type=pair,
+    callback=distinct_keys,
+    metavar="KEY=VALUE",
+    multiple=True,
+    help="Only show instances with this metadata entry. Can be repeated.",
+)
 @click.option("--version", default="", help="Only show this version, even if it gets no calls.")
 @click.option(
     "--lane",
@@ -43,6 +55,7 @@ async def resolve(
     name: str,
     one: bool,
     lane: str,
+    meta: tuple[tuple[str, str], ...],
     **conditions: Any,
 ) -> None:
     """Show the instances of the service NAME that should receive traffic.
@@ -56,7 +69,7 @@ async def resolve(
     """
     if lane:
         name = await _name_for(registry, name, validate_lane(lane))
-    result = await registry.resolve(name, **conditions)
+    result = await registry.resolve(name, meta=dict(meta), **conditions)
     core = core_of(registry)
     is_static = core.cache.is_static(core.namespace.full_name(name))
     if result.source in ("cache", "disk") and not is_static:

@@ -25,16 +25,15 @@ serve: --config --name --host --port --http-port --insecure --cluster --join
 agent: --name --advertise --host --http-port --dns-port --default-token-file --default-token-from
     --tokens-from --xds-port --check-allow --public-name --verbose --namespace
 register: --port --host --id --weight --tag --meta --version --ttl
-    --check --check-interval --lane --ready-port
+    --check --check-interval --check-timeout --zone --lane --ready-port
 run: --port --host --id --weight --tag --meta --version --ttl --drain --linger
     --stop-signal --check --check-interval --mcp --a2a --load-from --lane --ready-port --no-patch
-    --upstream --allow-host --upstream-ca
+    --check-timeout --zone --upstream --allow-host --upstream-ca
 proxy: --host --name --allow-host --upstream-ca
-resolve: --one --health --lane
-    --version
+resolve: --one --health --lane --tag --zone --meta --version
 list services: --site
 status: --details
-history: --since --limit
+history: --id --since --limit
 drain: --deadline --host --reason --undo
 override: --weight --meta --remove
 deregister: --machine

@@ -11,6 +11,7 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.processes import Cli
 from tests.support.waiting import TIMEOUT_S
+from waypost._client.blocking import BlockingRegistry
 
 ENV = {"URL": "http://files.waypost/"}
 CALLER = """
@@ -43,6 +44,28 @@ def test_proxy_serves_the_first_and_the_last_call(cli: Cli, server: str, name: l
         result = process.stop()
 
     assert (result.code, result.out) == (7, "first 200\nlast 200\n"), result
+
+
+def test_zone_option_reaches_the_program_and_its_proxy(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    port = free_port()
+    script = f"for _ in {{1..12}}; do echo $WAYPOST_ZONE > /dev/tcp/127.0.0.1/{port}; done"
+    options = "--zone", "west", "--upstream", f"tcp://zoned:{port}"
+    with (
+        socket.create_server(("127.0.0.1", 0)) as west,
+        socket.create_server(("127.0.0.1", 0)) as east,
+    ):
+        for zone, sink in ("west", west), ("east", east):
+            registry.register(
+                "zoned", host="127.0.0.1", port=sink.getsockname()[1], zone=zone, ttl=0
+            )
+        west.settimeout(TIMEOUT_S)
+        received = b""
+        with cli.start("run", *options, "--", "bash", "-c", script, server=server):
+            while received != b"west\n" * 12:  # The node also connects, but sends nothing.
+                with west.accept()[0] as connection:
+                    received += connection.recv(100)
 
 
 def test_data_of_a_job_arrives_after_its_exit(cli: Cli) -> None:

@@ -98,8 +98,7 @@ def test_unconfirmed_deregistration_is_reported_as_failed(cli: Cli) -> None:
 def test_instance_stays_registered_until_sigterm(
     cli: Cli, server: str, registry: BlockingRegistry
 ) -> None:
-    options = ("--port", "8000", "--host", "127.1.0.1", "--version", "1.2")
-    cli.env["WAYPOST_ZONE"] = "a"
+    options = ("--port", "8000", "--host", "127.1.0.1", "--zone", "a", "--version", "1.2")
     more = ("--tag", "x", "--tag", "y", "--meta", "k=v=w", "--weight", "2.5", "--id", "w1")
     with cli.start("register", "web", *options, *more, server=server) as provider:
         registered = provider.read_json()
@@ -377,7 +376,7 @@ def test_check_options_add_health_checks(cli: Cli, server: str, registry: Blocki
         port = str(listener.getsockname()[1])
         with cli.start(
             *("register", "checked", "--id", "c1", "--host", "127.0.0.1", "--port", port),
-            *("--check", "tcp", "--check-interval", "1s"),
+            *("--check", "tcp", "--check-interval", "1s", "--check-timeout", "500ms"),
             server=server,
         ):
             poll_until(lambda: ids(registry, "checked") == ["c1"], "the instance is registered")
@@ -409,6 +408,11 @@ def test_check_options_add_health_checks(cli: Cli, server: str, registry: Blocki
             ("--check", "tcp", "--check-interval", "200ms"),
             "--check-interval",
             "between 1 s and 24 h",
+        ),
+        (
+            ("--check", "tcp", "--check-timeout", "25h"),
+            "--check-timeout",
+            "between 0.001 s and 24 h",
         ),
     ],
 )

@@ -256,3 +256,13 @@ def test_drain_warns_if_only_suspects_remain(
         drained = cli.run("drain", "doubted", "a", server=server)
 
     assert "doubted has no healthy instance left" in drained.err
+
+
+def test_history_of_one_instance(cli: Cli, server: str, registry: BlockingRegistry) -> None:
+    registry.register("traced", id="wanted", host="127.1.0.1", port=1, ttl=0)
+    registry.register("traced", id="unrelated", host="127.1.0.1", port=2, ttl=0)
+
+    shown = cli.run("history", "traced", "--id", "wanted", server=server).out
+
+    assert "wanted" in shown
+    assert "unrelated" not in shown

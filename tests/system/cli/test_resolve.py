@@ -138,6 +138,21 @@ def test_health_option_lists_critical_instances(
         assert result.json["instances"][0]["health"] == "critical"
 
 
+def test_filters_select_instances(cli: Cli, server: str, registry: BlockingRegistry) -> None:
+    def found(*filters: str) -> list[str]:
+        result = cli.run("resolve", "filtered", *filters, server=server)
+        return [instance["id"] for instance in result.json["instances"]]
+
+    register(registry, "filtered", "c", tags=["blue"])
+    register(registry, "filtered", "b", zone="west", meta={"rack": "7"})
+    register(registry, "filtered", "a", zone="west", tags=["blue", "gpu"])
+
+    assert found("--tag", "gpu", "--tag", "blue") == ["a"]
+    assert found("--zone", "west") == ["a", "b"]
+    assert found("--meta", "rack=7") == ["b"]
+    assert cli.run("resolve", "filtered", "--zone", "east", server=server).code == 2
+
+
 def test_one_prints_a_single_instance(cli: Cli, server: str, registry: BlockingRegistry) -> None:
     service = "one"
     register(registry, service, "a", "b", "c")

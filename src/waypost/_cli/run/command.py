@@ -31,6 +31,7 @@ from waypost._client.variables import (
     NO_PATCH_VARIABLE,
     READY_PORT_VARIABLE,
     VERSION_VARIABLE,
+    ZONE_VARIABLE,
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._protocol.connection_string import may_have_token
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
 _Sockets = Iterable[socket.socket]
 _LIBRARIES: Final = sorted(set(map(library_of, SERVER_PATCHES | CLIENT_PATCHES)))
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
-_VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE}
+_VARIABLES: Final = {"lane": LANE_VARIABLE, "version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""
 
 

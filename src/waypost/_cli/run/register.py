@@ -55,6 +55,11 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
         help="A metadata entry. Can be repeated.",
     ),
     click.option(
+        "--zone",
+        default="",
+        help="Register in this zone, and prefer it for a program's calls. [default: $WAYPOST_ZONE]",
+    ),
+    click.option(
         "--version",
         envvar=VERSION_VARIABLE,
         default="",
@@ -86,6 +91,12 @@ instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = wi
         default="10s",
         show_default=True,
         help="The time between health checks.",
+    ),
+    click.option(
+        "--check-timeout",
+        type=duration,
+        default="0",
+        help="The timeout of each health check. [default: 10s, or the interval if shorter]",
     ),
     namespace_option,
     address_option,
@@ -130,9 +141,12 @@ def settings_of(name: str, options: dict[str, Any]) -> "Settings":
 
     values = given({key: value for key, value in options.items() if is_given(key)})
     values.pop("check_interval", None)
+    values.pop("check_timeout", None)
     if "checks" in values:
         port = options["port"] or PLACEHOLDER_PORT
-        values["checks"] = _checks(options["checks"], options["check_interval"], port)
+        values["checks"] = _checks(
+            options["checks"], options["check_interval"], options["check_timeout"], port
+        )
     if "meta" in values:
         values["meta"] = dict(values["meta"])
     if options["namespace"] is not None:
@@ -166,21 +180,24 @@ def _validate(settings: "Settings") -> None:
     validate_instance(Instance(settings.name_in_lane, *address, *details))
 
 
-def _checks(texts: Sequence[str], interval: float, port: int) -> "list[waypost.Check]":
+def _checks(
+    texts: Sequence[str], interval: float, timeout: float, port: int
+) -> "list[waypost.Check]":
     """Parse and validate the ``--check`` values."""
     from waypost._client.check import complete_checks
 
-    checks = [_check(text, interval) for text in texts]
+    checks = [_check(text, interval, timeout) for text in texts]
     try:
         # This call only validates the checks, so its result is discarded.
         complete_checks(checks, waypost.Instance("", "", "127.0.0.1", port))
     except Invalid as error:
-        option = "--check-interval" if error.field == "check.interval" else "--check"
+        by_field = {"check.interval": "--check-interval", "check.timeout": "--check-timeout"}
+        option = by_field.get(error.field, "--check")
         raise click.BadParameter(error.message, param_hint=option) from error
     return checks
 
 
-def _check(text: str, interval: float) -> "waypost.Check":
+def _check(text: str, interval: float, timeout: float) -> "waypost.Check":
     kind, equals, target = text.partition("=")
     if kind not in ("http", "tcp", "grpc", "mcp") or (equals and not target):
         raise click.BadParameter(
@@ -195,4 +212,4 @@ def _check(text: str, interval: float) -> "waypost.Check":
     elif kind == "grpc" and target and not {":", "/"} & set(target):
         target = f"/{target}"
     what: dict[str, Any] = {kind: target or True}
-    return waypost.Check(**what, interval=interval)
+    return waypost.Check(**what, interval=interval, timeout=timeout)
