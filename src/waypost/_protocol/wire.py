@@ -413,7 +413,6 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     what: Literal[
         "history",
-        "at",
         "services",
         "keys",
         "overrides",
@@ -429,11 +428,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName = ""
     id: InstanceId = ""
     time_ms: int = 0
-    """A Unix time in milliseconds.
-
-    For a ``history`` request, this is the start of the time range. For an ``at`` request, this is
-    the time at which to look up the service's instances.
-    """
+    """The start of a ``history`` request's time range, as a Unix time in milliseconds."""
     before: Revision = 0
     limit: int = 20
     site: str = ""

@@ -58,7 +58,7 @@ def random_frames(rng: random.Random) -> list[bytes]:
         (wire.TRAFFIC, ("fuzz", 5_000, {service: [(instance.id, "", (3, 1, {7: 2}))]})),
         (
             wire.INSPECT,
-            wire.Inspect(rng.choice(["history", "at", "service", "rollouts"]), service),
+            wire.Inspect(rng.choice(["history", "service", "rollouts"]), service),
         ),
         (wire.READY, (service, "2")),
         (wire.ROLLOUT, (service, rng.choice(["start", "status", "abort", "promote"]), "2")),

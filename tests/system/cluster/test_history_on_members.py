@@ -6,7 +6,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 import waypost
@@ -14,9 +13,7 @@ from tests.support.clusters import Cluster
 from tests.support.process_cluster import linearizable
 from tests.support.processes import Cli
 from tests.support.waiting import wait_until
-from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import PastService
-from waypost._protocol.wire import Inspect
+from waypost._server.features.diagnostics.history import service_at
 
 pytestmark = pytest.mark.virtual_time
 
@@ -32,7 +29,7 @@ async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> 
 
     async with Cluster(tmp_path, spares="d") as cluster:
         await cluster.start()
-        a, _, _, joined = cluster.addresses.values()
+        a = cluster.addresses["a"]
         async with waypost.connect(a, cache_dir=None) as registry:
             async with registry.register("orders", id="o-1", port=1) as registration:
                 await registration.set_health("warning", "no database")
@@ -59,11 +56,10 @@ async def test_history_survives_restart_and_join_by_snapshot(tmp_path: Path) -> 
             await run(address, "history", "orders", "--since", "2h")
             for address in cluster.addresses.values()
         ]
-        async with waypost.connect(joined, cache_dir=None) as registry:
-            past = await core_of(registry).inspect(Inspect("at", "orders", time_ms=during_warning))
+        past = await service_at(cluster.up["d"].node.catalog, "orders", during_warning)
 
     assert others == [first] * 3
     assert [(each["kind"], each["protocol"]) for each in first] == [
         (kind, "native") for kind in ("up", "changed", "down")
     ]
-    assert msgspec.json.decode(past, type=PastService).records[0].why == "no database"
+    assert past.records[0].why == "no database"

@@ -267,7 +267,6 @@ NATIVE_CHECK = ["c", "", "http", "http://127.0.0.1:9/", 9_000, 0, 0, "GET", {"a"
         (wire.DRAIN, ["web", "b", 0, 0]),
         (wire.LOAD, ["web", "a", 1, 0, 0.5, 0.5, 0]),
         (wire.INSPECT, ["history", "web", "a", 1, 1, 5, ""]),
-        (wire.INSPECT, ["at", "web", "", 5]),
         (wire.INSPECT, ["history", "", "", 0, 0, 5]),
         (wire.INSPECT, ["rollouts"]),
         (wire.READY, ["web", "2", "a"]),

@@ -32,10 +32,6 @@ async def inspect(request: wire.Inspect, features: Features, reads: ReadView) ->
     match request.what:
         case "history":
             return msgspec.json.encode(await diagnostics.history(request))
-        case "at":
-            return msgspec.json.encode(
-                await diagnostics.service_at(validate_service(request.service), request.time_ms)
-            )
         case "services":
             return msgspec.json.encode(await reads.at_site(request.site).list_from())
         case "lanes":
