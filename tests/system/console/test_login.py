@@ -15,7 +15,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from tests.support.browser import VIEWS, faults_of, launched
 from tests.support.process_cluster import ClusterProcesses
-from tests.support.processes import WAYPOST, run_process
+from tests.support.processes import WAYPOST, Cli, run_process
 from tests.support.waiting import TIMEOUT_S
 from waypost._cli.ui import PageServer, RegistryHttp
 
@@ -28,6 +28,7 @@ class Secured:
 
     def __init__(self, cluster: ClusterProcesses, secret: Path) -> None:
         self.nodes = cluster.nodes
+        self.directory = secret.parent
         self._secret = secret
         self.admin = self.allow("ann", "--admin")
         self.bearer = {"Authorization": f"Bearer {self.admin.partition('@')[0]}"}
@@ -234,6 +235,16 @@ def test_ui_command_works_in_several_tabs_of_one_browser(
             other_browser_tab.goto(proxy.link)
             expect(other_browser_tab.locator("main")).to_contain_text("Run 'waypost ui' again")
         proxy.shutdown()
+
+
+def test_ui_command_logs_in_with_a_data_directory(
+    cluster: Secured, page: Page, tmp_path: Path
+) -> None:
+    with Cli(tmp_path).start("ui", "--data-dir", str(cluster.directory / "a")) as ui:
+        page.goto(ui.wait_for_event("ready")["url"])
+        expect(page.locator("main")).to_contain_text("orders")
+        expect(page.locator("header")).to_contain_text("operator")
+        page.goto("about:blank")  # The console would otherwise poll the stopped proxy.
 
 
 def test_namespaces_lanes_and_declared_services(

@@ -128,7 +128,7 @@ def _view(
     features: Features, request: Request, principal: Principal | None, login: Login | None
 ) -> SessionView:
     mode = features.logins.mode
-    identity = principal.identity if principal is not None and principal.is_limited else None
+    identity = principal.identity if principal is not None and mode != "open" else None
     return SessionView(
         "" if identity is None else identity.name,
         None if identity is None else msgspec.structs.asdict(identity.grants),
