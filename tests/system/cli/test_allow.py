@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -46,6 +47,27 @@ def test_connection_string_from_allow_is_enough_to_connect(
     assert cli.run("list", "services", server=open_server).code == 4
     assert cli.run("secure", "--back", server=admin).json["enforced"] is False
     assert cli.run("list", "services", server=open_server).code == 0
+
+
+@pytest.mark.parametrize(("command", "namespace"), [("resolve", "/"), ("watch", "qa")])
+def test_denied_lookup_names_the_command_that_grants_it(
+    cli: Cli, admin: str, command: str, namespace: str
+) -> None:
+    grants = "--register", "web", "--resolve", "db-*", "--keys-read", "ci/"
+    allowed = cli.run("allow", "web", *grants, "--namespace", namespace, "--json", server=admin)
+    web = allowed.json["waypost"]
+    cli.run("register", "pay", "--host", "127.1.0.1", "--port", "1", "--ttl", "0", server=admin)
+    assert cli.run("secure", "--enforce", server=admin).code == 0
+    before = cli.run("whoami", server=web).json["grants"]
+
+    problem, fix, _ = cli.spawn(command, "/pay", server=web).err.split('"')
+
+    assert "lacks permission to resolve 'pay'" in problem
+    assert cli.run(*shlex.split(fix)[1:], server=admin).code == 0
+    assert cli.run("resolve", "/pay", server=web).code == 0
+    after = cli.run("whoami", server=web).json["grants"]
+    assert set(after.pop("resolve")) > set(before.pop("resolve"))
+    assert after == before
 
 
 def test_redirected_allow_warns_that_it_prints_no_new_token(cli: Cli, admin: str) -> None:

@@ -6,12 +6,13 @@ that it affects, the grant must cover all of them.
 """
 
 import re
+import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from waypost._protocol import wire
 from waypost._protocol.commands import (
@@ -187,6 +188,40 @@ def denied(identity: Identity, what: str) -> OperationDenied:
         f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it by "
         "extending the identity's 'waypost allow' command and rerunning it with --replace.",
     )
+
+
+def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
+    """Build the error for a forbidden lookup or watch. An empty name means all services."""
+    what = f"resolve {service!r}" if service else "resolve all services"
+    if identity.name in WITHOUT_TOKEN:
+        return denied(identity, what)
+    grants, pattern = identity.grants, split_lane(service)[0] or EVERYTHING
+    if grants.namespace and "/" not in pattern:
+        pattern = f"/{pattern}"
+    if rule := rule_name_of(identity.name):
+        fix = (
+            f"by adding --resolve {shlex.quote(pattern)} to the 'waypost trust add' command of the "
+            f"trust rule {rule!r}, and rerunning it with --replace."
+        )
+    else:
+        wider = replace(grants, resolve=(*grants.resolve, pattern))
+        fix = f'with "{_allow_command(identity.name, wider)}".'
+    return OperationDenied(
+        what,
+        f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it {fix}",
+    )
+
+
+def _allow_command(name: str, grants: Grants) -> str:
+    """Return the command that sets an identity's grants. It lists all, as --replace requires."""
+    words = ["waypost", "allow", name, "--replace"]
+    for field, value in asdict(grants).items():
+        option = f"--{field.replace('_', '-')}"
+        if isinstance(value, tuple):
+            words += [word for pattern in value for word in (option, pattern)]
+        elif value:
+            words += [option] if value is True else [option, value]
+    return shlex.join(words)
 
 
 def denied_command(identity: Identity, command: Command) -> OperationDenied:

@@ -23,7 +23,7 @@ from waypost._protocol.routing import RoutingRule
 from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.api.nacos.registrations import owner_of
-from waypost._server.catalog.permissions import denied, may_request
+from waypost._server.catalog.permissions import denied_lookup, may_request
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
@@ -416,7 +416,7 @@ class CatalogView:
             kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
             services += tuple(each + AT_SITE + site for each in _visible(principal, bare) if site)
         if principal is not None and not services:
-            raise denied(principal.identity, f"resolve {name.plain or name.hashed!r}")
+            raise denied_lookup(principal.identity, name.plain or name.hashed)
         key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:

@@ -14,7 +14,11 @@ from waypost._protocol.routing import RoutingRule
 from waypost._protocol.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
-from waypost._server.catalog.permissions import denied, may_request, may_see_namespace
+from waypost._server.catalog.permissions import (
+    denied_lookup,
+    may_request,
+    may_see_namespace,
+)
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.limits import Usage
@@ -429,7 +433,7 @@ def _sees_own_namespace(principal: Principal | None) -> bool:
 def _require_watching(reads: ReadView, principal: Principal | None, name: str) -> None:
     """Raise ``Denied`` if the principal is not allowed to watch the named service."""
     if principal is not None and not reads.across_sites().catalog.shows(name):
-        raise denied(principal.identity, f"watch {name!r}" if name else "watch all services")
+        raise denied_lookup(principal.identity, name)
 
 
 def _for_consumers(rule: RoutingRule | None) -> dict[str, object] | None:

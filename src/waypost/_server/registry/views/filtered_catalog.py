@@ -21,7 +21,13 @@ from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.key_names import quoted_key
 from waypost._protocol.routing import RoutingRule
-from waypost._server.catalog.permissions import denied, may, may_request, may_see_namespace
+from waypost._server.catalog.permissions import (
+    denied,
+    denied_lookup,
+    may,
+    may_request,
+    may_see_namespace,
+)
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.checks import States
 from waypost._server.catalog.tables.events import EventLog
@@ -161,7 +167,7 @@ class FilteredCatalog:
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` if the identity may not resolve a service."""
         if not (self._shows_all or name == self._last_shown or self.allows(name)):
-            raise denied(self.identity, f"resolve {name!r}")
+            raise denied_lookup(self.identity, name)
         if name not in self._needs.resolved:
             self._needs.add(RESOLVE, name)
 
