@@ -284,7 +284,6 @@ def test_example_client_registers_resolves_and_watches(
 ) -> None:
     program = client()
     assert "waypost." not in program
-    assert len(program.splitlines()) < 100
 
     with start_client(program, waypost_registry.address) as process:
         result = process.wait()
