@@ -47,7 +47,7 @@ from waypost._protocol.call_settings import NO_CALL_SETTINGS
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing import RoutingRule
 from waypost._protocol.unconfirmed import HOLD_MAX_S, is_unconfirmed
-from waypost.errors import Unavailable, WaypostError
+from waypost.errors import Denied, Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, Source, WatchEvent, is_resolvable
 
 log = SafeLogger("waypost.client")
@@ -66,6 +66,11 @@ REWATCH_S: Final = 0.5
 """The delay before retrying a watch after a temporary error.
 
 The delay gives a leader election time to finish.
+"""
+DENIED_REWATCH_S: Final = 5.0
+"""The delay before retrying a denied watch, in case an admin has added the grant.
+
+The node records each denial, so the delay is longer than ``REWATCH_S``.
 """
 REST: Final = 10
 """The throttling factor for views that are slow to refresh.
@@ -140,7 +145,9 @@ class LiveView:
         self.is_choice_wanted = False
         """Whether the web console has requested a report on the next load-balancing decision."""
         self.error: WaypostError | None = None
-        """The error with which the registry permanently rejected the watch, if any."""
+        """The error with which the registry rejected the watch, until a retry succeeds."""
+        self._may_begin = True
+        """False after a rejection, until a retry is due. Only a denial is retried."""
         self._missing: MissingSites | None = None
         """The error with which the node rejected the last attempt because it lacks a site."""
         self.watch_id = 0
@@ -304,7 +311,7 @@ class LiveView:
                 self._recall()
             return
         self.is_static, connection = False, self._views.connection
-        if connection is None or self.watch_id or self.error is not None or self._is_forgotten:
+        if connection is None or self.watch_id or not self._may_begin or self._is_forgotten:
             return
         node = self._views.node
         assert node is not None
@@ -414,7 +421,7 @@ class LiveView:
         if is_rerouted:
             self.rule, self.lanes, self.calls = self._next_rule, self._next_lanes, self._next_calls
             self._saved_at = 0.0
-        self._missing = None
+        self.error = self._missing = None
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
         if kind != wire.CHANGES or is_rerouted or not self._postpone(reported):
@@ -495,8 +502,14 @@ class LiveView:
             log.info("watching %r: %s", self.service, error)
             asyncio.get_running_loop().call_later(REWATCH_S, self.begin)
             return
-        self.error = error
+        self.error, self._may_begin = error, False
+        if isinstance(error, Denied):
+            asyncio.get_running_loop().call_later(DENIED_REWATCH_S, self._retry_denied)
         self._notify_followers([])
+
+    def _retry_denied(self) -> None:
+        self._may_begin = True
+        self.begin()
 
     def _lapse(self, held_s: float) -> None:
         if self.view.held and held_s < HOLD_MAX_S and self.view.awaits_providers:
