@@ -77,7 +77,8 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
         grants = Grants(
             namespace="" if namespace == NO_NAMESPACE else namespace.lower(), **patterns
         )
-        _refuse_lists(grants)
+        for field in "register", "lanes", "resolve", "operate", "agent", "nomad":
+            _refuse_lists(field, patterns[field])
         return command(grants=grants, **options)
 
     click.option(
@@ -102,15 +103,14 @@ def require_namespace_option(replaced: Grants) -> None:
         )
 
 
-def _refuse_lists(grants: Grants) -> None:
+def _refuse_lists(option: str, names: tuple[str, ...]) -> None:
     """Reject ``--resolve a,b``, which would be one valid name and grant neither service."""
-    for field in "register", "lanes", "resolve", "operate", "agent", "nomad":
-        for name in getattr(grants, field):
-            if "," in name:
-                repeated = " ".join(f"--{field} {each.strip()}" for each in name.split(",") if each)
-                raise click.UsageError(
-                    f"--{field} takes one name, but got {name!r}. Repeat the option: {repeated}."
-                )
+    for name in names:
+        if "," in name:
+            repeated = " ".join(f"--{option} {each.strip()}" for each in name.split(",") if each)
+            raise click.UsageError(
+                f"--{option} takes one name, but got {name!r}. Repeat the option: {repeated}."
+            )
 
 
 _token_file = click.option(
@@ -137,6 +137,13 @@ class _Delivery(msgspec.Struct, frozen=True):
 
 @click.command(short_help="Create an identity and print its token.")
 @click.argument("name")
+@click.option(
+    "--calls",
+    multiple=True,
+    metavar="SERVICE",
+    help="A service that the service NAME calls. Short for --register NAME --resolve SERVICE. "
+    "With --add, it only allows resolving SERVICE.",
+)
 @grant_options
 @click.option(
     "--viewer",
@@ -155,6 +162,9 @@ class _Delivery(msgspec.Struct, frozen=True):
     "gets this lifetime from now on, unless it was issued with the same one.",
 )
 @click.option(
+    "--add", is_flag=True, help="Add permissions to an existing identity, which keeps its token."
+)
+@click.option(
     "--replace", is_flag=True, help="Replace the permissions or the expiry of an existing identity."
 )
 @_token_options
@@ -163,10 +173,12 @@ class _Delivery(msgspec.Struct, frozen=True):
 @json_option
 def allow(
     name: str,
+    calls: tuple[str, ...],
     grants: Grants,
     viewer: bool,
     admin: bool,
     expires: float | None,
+    add: bool,
     replace: bool,
     token_file: Path | None,
     file: Path | None,
@@ -176,10 +188,18 @@ def allow(
 ) -> int | None:
     """Create the identity NAME and print its connection string, for use in $WAYPOST.
 
-    By default, the identity can register the service NAME and resolve the services of its
-    namespace. The token is shown only once. Running the command again with the same options changes
-    nothing. It exits with 4 if the file for --output is missing, because a generated token cannot
-    be retrieved.
+    \b
+        waypost allow orders --calls prices       # a service that calls another
+        waypost allow prices --register prices    # a service that calls none
+        waypost allow report --resolve orders     # a program that only calls
+        waypost allow orders --add --calls stock  # later, without a restart
+
+    The identity gets only the permissions that you list. If you list none, it can register the
+    service NAME and resolve every service of its namespace.
+
+    The token is shown only once. Running the command again with the same options changes nothing.
+    It exits with 4 if the file for --output is missing, because a generated token cannot be
+    retrieved.
 
     Three names are special: 'anyone' applies to all clients without a token, 'local' to clients
     without a token on the node's machine, and 'dns' to DNS clients.
@@ -187,8 +207,15 @@ def allow(
     validate_identity_name(name)
     if expires is not None and not round(expires * 1000):
         raise click.UsageError("--expires must be at least 1ms. Omit it for a permanent token.")
-    grants = msgspec.structs.replace(grants, admin=admin, viewer=viewer)
-    if grants == Grants(namespace=grants.namespace):
+    _refuse_lists("calls", calls)
+    grants = _combined(grants, Grants(resolve=calls, admin=admin, viewer=viewer))
+    if add:
+        if grants == Grants():
+            raise click.UsageError("--add needs a permission. Pass one, such as --calls SERVICE.")
+        return run(_add(server, name, grants), f"change the identity {name}", server)
+    if calls:
+        grants = _combined(grants, Grants(register=(name,)))
+    elif grants == Grants(namespace=grants.namespace):
         register = () if name in WITHOUT_TOKEN else (name,)
         grants = msgspec.structs.replace(grants, register=register, resolve=("*",))
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
@@ -270,9 +297,9 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
     """Enable authentication on an open registry in three steps, without downtime.
 
     \b
-        waypost secure              # authenticate nodes, but not yet clients
-        waypost allow orders        # repeat for each client in 'waypost status'
-        waypost secure --enforce    # require a token from every client
+        waypost secure                       # authenticate only the nodes
+        waypost allow orders --calls prices  # for each client in 'waypost status'
+        waypost secure --enforce             # require a token from every client
 
     The first step sends a new cluster secret to the nodes in plaintext. To avoid that, restart each
     node with --secret-file first, and pass the same option to this command.
@@ -291,6 +318,28 @@ def _token_from(file: Path | None) -> str:
     token = file.read_text(errors="replace").strip()
     validate_token(token)
     return token
+
+
+def _combined(grants: Grants, more: Grants) -> Grants:
+    """Return the permissions of both arguments, in the namespace of the first."""
+    patterns = {field: getattr(grants, field) + getattr(more, field) for field in _GRANT_OPTIONS}
+    return msgspec.structs.replace(
+        grants, admin=grants.admin or more.admin, viewer=grants.viewer or more.viewer, **patterns
+    )
+
+
+async def _add(server: str, name: str, more: Grants) -> int:
+    known = (await request_access(server, AccessRequest("list", name))).identities
+    if not known:
+        raise Rejected(f"The identity {name!r} does not exist. To create it, omit --add.")
+    request = AccessRequest("allow", name, _combined(known[0].grants, more), replaces=True)
+    state = await request_access(server, request)
+    output.print_event(
+        f"Identity {name} may {grants_text(state.identities[0].grants)}. Its tokens are unchanged.",
+        "allowed" if state.outcome else "unchanged",
+        name=name,
+    )
+    return exits.OK
 
 
 async def _allow(
@@ -312,6 +361,8 @@ async def _allow(
         warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
     if token and (is_new or delivery.file or delivery.is_token_only):
         _deliver_token(request.name, token, server, state, delivery)
+        if delivery.file and output.is_for_people():
+            echo(f"Identity {request.name} may {grants_text(request.grants)}.")
         return exits.OK
     changed = "allowed" if state.outcome else "unchanged"
     is_hidden = is_new and request.name not in WITHOUT_TOKEN

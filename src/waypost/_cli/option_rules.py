@@ -43,7 +43,10 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "allow": (
         Excludes(
             " ".join(f"NAME={name}" for name in WITHOUT_TOKEN),
-            "--token-file --output --token-only --expires",
+            "--calls --token-file --output --token-only --expires",
+        ),
+        Excludes(
+            "--add", "--replace --namespace --expires --anyway --token-file --output --token-only"
         ),
     ),
     "audit": (Excludes("--compare", "--seen"),),

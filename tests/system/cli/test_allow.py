@@ -94,6 +94,26 @@ def test_allow_is_idempotent_and_changes_need_replace(cli: Cli, admin: str) -> N
     assert (ci["name"], ci["grants"]["register"], ci["tokens"]) == ("ci", ["x"], 1)
 
 
+def test_calls_grants_the_own_name_and_only_the_named_services(cli: Cli, admin: str) -> None:
+    cli.run("allow", "orders", "--calls", "prices", server=admin)
+
+    grants = cli.run("list", "identities", server=admin).json["identities"][1]["grants"]
+    assert (grants["register"], grants["resolve"]) == (["orders"], ["prices"])
+
+
+def test_add_keeps_the_other_grants_the_namespace_and_the_expiry(cli: Cli, admin: str) -> None:
+    add = "allow", "job", "--add", "--calls", "b"
+    assert "does not exist" in cli.run(*add, server=admin).err
+    cli.run("allow", "job", "--resolve=/a", "--namespace=test", "--expires=1h", server=admin)
+
+    events = [cli.run(*add, server=admin).json["event"] for _ in range(2)]
+
+    assert events == ["allowed", "unchanged"]
+    (_, job) = cli.run("list", "identities", server=admin).json["identities"]
+    assert (job["grants"]["register"], job["grants"]["resolve"]) == ([], ["/a", "test/b"])
+    assert job["ends_in_ms"] > 0
+
+
 def test_replace_drops_a_namespace_only_on_request(cli: Cli, admin: str) -> None:
     def grants() -> tuple[str, list[str]]:
         (_, ci) = cli.run("list", "identities", server=admin).json["identities"]

@@ -44,7 +44,7 @@ ready: --version --instance --timeout
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
 ui: --port
-allow: --anyway --lanes --namespace
+allow: --calls --add --anyway --lanes --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
     --expires --replace --token-file --output --token-only
 rotate: --anyway --old --token-file --output --token-only

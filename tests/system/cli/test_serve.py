@@ -351,7 +351,7 @@ def test_open_registry_with_a_secret_stays_open_and_warns(cli: Cli, tmp_path: Pa
 def test_secured_banner_suggests_the_allow_command(cli: Cli, tmp_path: Path) -> None:
     shown = serve_on_terminal(cli, "--host", "0.0.0.0", "--data-dir", f"{tmp_path}/my data")
 
-    assert f"waypost allow orders --data-dir '{tmp_path}/my data'" in shown.out
+    assert f"waypost allow orders --calls prices --data-dir '{tmp_path}/my data'" in shown.out
 
 
 def test_insecure_option_opens_a_public_registry(cli: Cli) -> None:

@@ -82,7 +82,7 @@ def token_in(connection_string: str) -> str:
 def by_invites(m: TappedMachines) -> None:
     first = m.terminal("a", *m.arguments("a"), "-v")
     first.wait_for_stdout("Press Ctrl-C to stop.")
-    assert "\n  waypost allow orders\n" in first.out
+    assert "\n  waypost allow orders --calls prices\n" in first.out
     invites = [shlex.split(each)[-1] for each in re.findall(r"waypost serve .*", first.out)]
     others = [m.serve(name, "--join", each, "-v") for name, each in zip("bc", invites, strict=True)]
     connection_string = m.output_on("a", "allow", SERVICE)

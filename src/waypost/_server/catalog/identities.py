@@ -101,7 +101,7 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
         return Refused(
             Rejected.code,
             f"The identity {name!r} already exists with {what}. To change it, pass --replace and "
-            "list all of its grants.",
+            "list all of its grants. To only add grants, pass --add.",
         )
     if before is None and len(table.by_name) >= IDENTITIES_MAX:
         return TOO_MANY

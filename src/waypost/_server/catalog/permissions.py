@@ -185,8 +185,8 @@ def denied(identity: Identity, what: str) -> OperationDenied:
         )
     return OperationDenied(
         what,
-        f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it by "
-        "extending the identity's 'waypost allow' command and rerunning it with --replace.",
+        f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it with "
+        f"'waypost allow {identity.name} --add' and the option for that permission.",
     )
 
 
