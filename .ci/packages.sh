@@ -27,6 +27,7 @@ full_packages=(
   npm=npm                    # grpc-js and eureka-js-client
   openssl=openssl            # certificates for etcd with TLS
   ps=procps                  # lists a server's workers
+  /usr/bin/pg_ctlcluster=postgresql # the database guide
   redis-server=redis-server  # Celery's broker
   systemd-analyze=systemd    # the unit and the scripts of the deploy guides
   jq=jq                      # the script for Nomad in docs/how-to/deploy-versions.md

@@ -1,6 +1,6 @@
 # A single secured node. See docs/how-to/containers.md.
 #   docker compose -f deploy/compose.yaml up --wait
-#   docker compose -f deploy/compose.yaml exec waypost waypost allow orders
+#   docker compose -f deploy/compose.yaml exec waypost waypost allow orders --calls prices
 name: waypost
 services:
   waypost:

@@ -1,10 +1,12 @@
 """Run the tutorial and some recipes from their own code blocks."""
 
+import json
 import math
 import os
 import re
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -35,17 +37,68 @@ REDIS = """
 waypost run redis --version 1 -- redis-server --save "" --port 6400 --bind 127.0.0.1 &
 waypost ready redis --version 1
 """
-REDIS_PRIMARY = """
-export REDIS_PASSWORD=tea
-waypost run redis --version 2 --tag primary -- \
-    redis-server --save "" --port 6401 --bind 127.0.0.1 --requirepass tea &
-waypost ready redis --version 2
-cat > worker <<END
-#!/usr/bin/env python
-import os, redis
-print({redis.from_url(os.environ["REDIS_URL"]).info()["tcp_port"] for _ in range(20)})
+DATABASES = """
+export REDIS_PASSWORD=tea PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
+redis-server --save "" --bind 127.0.0.1 --requirepass tea &
+chmod 777 $data
+export as_nobody="setpriv --reuid=65534 --regid=65534 --clear-groups --pdeathsig KILL"
+$as_nobody initdb -D $data/1 -U shop --no-sync
+$as_nobody postgres -D $data/1 -h 127.0.0.1 -k '' -F &
+until createdb -h 127.0.0.1 -U shop shop; do sleep 0.2; done
+$as_nobody pg_basebackup -D $data/2 -h 127.0.0.1 -U shop -R -c fast --no-sync
+$as_nobody postgres -D $data/2 -h 127.0.0.2 -k '' -F &
+until pg_isready -h 127.0.0.2; do sleep 0.2; done
+"""
+WORKER = """
+until waypost resolve postgres && waypost resolve redis; do sleep 1; done
+cat > worker <<'END'
+#!/bin/sh -e
+write() {
+  psql "$DATABASE_URL" -Atc "CREATE TABLE $1 (); SELECT 'wrote to ' || host(inet_server_addr())"
+}
+python -c 'import os, redis; redis.from_url(os.environ["REDIS_URL"]).incr("items")'
+echo wrote to redis
+write first
+$as_nobody pg_ctl stop -D $data/1
+$as_nobody pg_ctl promote -D $data/2
+REGISTER --host 127.0.0.2
+until write second; do sleep 1; done
+$as_nobody pg_ctl stop -D $data/2
 END
 chmod +x worker
+"""
+DENIED_CALLER = """
+waypost allow orders --calls prices --output orders.env
+cat > caller.py <<END
+import pathlib, time, httpx
+def call(url):
+    try:
+        return httpx.get(url).raise_for_status().text
+    except Exception as error:
+        print(error)
+urls = "http://stock.waypost/items/1", "http://127.0.0.1:9000/items/1"
+results = [call(url) for url in urls]
+pathlib.Path("called").touch()
+assert not any(results)
+deadline = time.monotonic() + 60
+for url in urls:
+    while not (text := call(url)):
+        assert time.monotonic() < deadline, url
+        time.sleep(1)
+    print(text)
+END
+waypost run --server @orders.env --upstream stock:9000 -- python caller.py &
+until [ -e called ]; do kill -0 $!; sleep 0.2; done
+"""
+# Prometheus's own port serves as the metrics of both tagged instances.
+SCRAPE = """
+waypost register orders --port 9090 --ttl 0 --tag metrics
+waypost register postgres --port 5432 --ttl 0 --tag metrics --meta metrics_port=9090
+waypost register redis --port 6379 --ttl 0
+echo 'global: {scrape_interval: 5s}' >> prometheus.yml
+prometheus --config.file prometheus.yml --storage.tsdb.path metrics &
+until curl -fso targets 127.0.0.1:9090/api/v1/targets && grep -q orders targets &&
+    ! grep -q '"unknown"' targets; do kill -0 $!; sleep 1; done
 """
 CHAT = """
 waypost run chat --version 1 -- python -c '
@@ -129,11 +182,42 @@ def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:
     assert re.findall("green tea|PONG", output) == ["green tea", "green tea", "PONG"]
 
 
-def test_redis_py_reaches_only_the_primary_through_the_proxy(tmp_path: Path) -> None:
+def test_database_guide_connects_and_switches_to_a_standby(tmp_path: Path) -> None:
     installed("redis-server", "redis-server")
-    command = Page("databases.md").command("REDIS_URL=")
+    installed("pg_ctlcluster", "postgresql")
+    allow, register, connect, *_ = _steps(Page("databases.md").text)
+    switch = Page("databases.md").command("waypost register postgres")
+    worker = WORKER.replace("REGISTER", switch)
 
-    assert "{6401}" in _run([SECURED_NODE, REDIS, REDIS_PRIMARY, command], tmp_path)
+    with tempfile.TemporaryDirectory() as data:  # PostgreSQL's user cannot enter tmp_path.
+        steps = [SECURED_NODE, f"export data={data}", DATABASES, allow, register, worker, connect]
+        output = _run(steps, tmp_path)
+
+    assert re.findall(r"(?m)^wrote to (.*)", output) == ["redis", "127.0.0.1", "127.0.0.2"]
+
+
+def test_running_callers_reach_a_service_after_it_is_granted(tmp_path: Path) -> None:
+    grant = Page("security.md").command("waypost allow orders --add")
+    stock = STATIC_ORDERS.replace("orders", "stock")
+
+    output = _run([SECURED_NODE, stock, DENIED_CALLER, grant, "\nwait $!"], tmp_path)
+
+    assert "'waypost allow orders --add'" in output
+    assert output.count("green tea") == 2
+
+
+def test_sample_job_scrapes_only_instances_with_metrics(tmp_path: Path) -> None:
+    installed("prometheus", "prometheus")
+    for name in "prometheus.yml", "alerts.yml":
+        text = (ROOT / "deploy" / name).read_text()
+        (tmp_path / name).write_text(re.sub(r"10\.0\.0\.\d", "127.0.0.1", text))
+    credentials, *_ = _steps(Page("monitor.md").text)
+
+    _run([SECURED_NODE, credentials, SCRAPE], tmp_path)
+
+    targets = json.loads((tmp_path / "targets").read_text())["data"]["activeTargets"]
+    health = [(each["labels"].get("service", "node"), each["health"]) for each in targets]
+    assert sorted(health) == [("node", "up"), ("orders", "up"), ("postgres", "up")]
 
 
 def test_websockets_library_connects_through_the_proxy(tmp_path: Path) -> None:

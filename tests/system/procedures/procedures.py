@@ -239,7 +239,8 @@ def inspect_cluster(m: GuideMachines) -> None:
 def scrape_metrics(m: GuideMachines) -> None:
     allow, ca = commands("Scrape the metrics")
     deployed = (ROOT / "deploy/prometheus.yml").read_text()
-    assert blocks("Scrape the metrics", "yaml") == re.sub(r"(?m)^ *#.*\n", "", deployed)
+    documented = blocks("Scrape the metrics", "yaml") + blocks("Scrape your services", "yaml")
+    assert documented == re.sub(r"(?m)^ *#.*\n", "", deployed)
     m.run("a", allow)
     token = Path("waypost.token").read_text().strip()
     Path("waypost-ca.pem").write_text(m.run("a", ca).out)

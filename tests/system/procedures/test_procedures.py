@@ -18,6 +18,7 @@ OVERVIEWS = {
     "Know what the signals miss",
     "Limits",
     "Problems of a service",
+    "Read the state of a service",
 }
 """The sections that only describe something or refer to other sections."""
 ELSEWHERE = {
@@ -33,6 +34,8 @@ ELSEWHERE = {
     "Roll back": "tests/system/processes/test_upgrade.py",
     "Run under systemd": "tests/system/procedures/installation.py",
     "Schedule backups": "tests/system/procedures/installation.py",
+    "Let a service call another one": "tests/system/docs/test_tutorial.py",
+    "Scrape your services": "tests/system/docs/test_tutorial.py",
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
 }
 SLOW = {"alerts", "upkeep"}
