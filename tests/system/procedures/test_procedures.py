@@ -22,6 +22,7 @@ OVERVIEWS = {
 }
 """The sections that only describe something or refer to other sections."""
 ELSEWHERE = {
+    "Change an instance's weight": "tests/system/cli/test_requests.py",
     "Changes that cut off clients": "tests/unit/server/features/access/test_in_use.py",
     "Configure a node": "tests/system/operations/test_deploy_files.py",
     "Damaged files": "tests/unit/server/cluster/test_damaged_files.py",

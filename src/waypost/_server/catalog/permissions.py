@@ -12,7 +12,7 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from waypost._protocol import wire
 from waypost._protocol.commands import (
@@ -204,24 +204,12 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
             f"trust rule {rule!r}, and rerunning it with --replace."
         )
     else:
-        wider = replace(grants, resolve=(*grants.resolve, pattern))
-        fix = f'with "{_allow_command(identity.name, wider)}".'
+        command = shlex.join(["waypost", "allow", identity.name, "--add", "--calls", pattern])
+        fix = f'with "{command}".'
     return OperationDenied(
         what,
         f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it {fix}",
     )
-
-
-def _allow_command(name: str, grants: Grants) -> str:
-    """Return the command that sets an identity's grants. It lists all, as --replace requires."""
-    words = ["waypost", "allow", name, "--replace"]
-    for field, value in asdict(grants).items():
-        option = f"--{field.replace('_', '-')}"
-        if isinstance(value, tuple):
-            words += [word for pattern in value for word in (option, pattern)]
-        elif value:
-            words += [option] if value is True else [option, value]
-    return shlex.join(words)
 
 
 def denied_command(identity: Identity, command: Command) -> OperationDenied:
