@@ -82,7 +82,7 @@ $(STAMP): $(VENV)/.dev
 	$(BIN)/python -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
 	@touch $@
 
-demo: $(VENV)/.package  ## Show a consumer surviving crashes, and the rollback of a faulty version
+demo: $(VENV)/.package  ## Show a consumer surviving crashes, a rollback, and calls through the proxy
 	$(BIN)/waypost demo
 
 demo-cluster: $(VENV)/.package  ## Show a three-node cluster surviving failures, then open the console
@@ -103,7 +103,7 @@ docs: $(VENV)/.docs  ## Build the documentation site in site/
 	$(BIN)/zensical build --clean --strict
 	@echo "To read and search it, run 'python3 -m http.server --bind 127.0.0.1 --directory site'."
 
-images: $(STAMP)  ## Update the diagrams and screenshots of the docs (needs Graphviz and Chromium)
+images: $(STAMP)  ## Update the diagrams and screenshots of the docs (needs Graphviz, Chromium and a Chinese font)
 	$(BIN)/python -m docgen.diagrams
 	$(BIN)/python -m tests.system.console.screenshots --docs docs/images
 

@@ -29,13 +29,13 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.fixture
 def cli(tmp_path: Path) -> Cli:
     cli = Cli(tmp_path)
-    cli.env["TMPDIR"] = str(tmp_path)
+    cli.env["TMPDIR"] = cli.env["DEMO_TEST"] = str(tmp_path)
     return cli
 
 
 def demo_processes(cli: Cli) -> dict[int, str]:
     """Return the command line of every process that has inherited the test's environment."""
-    mark = f"XDG_CACHE_HOME={cli.env['XDG_CACHE_HOME']}\0".encode()
+    mark = f"DEMO_TEST={cli.env['DEMO_TEST']}\0".encode()
     commands: dict[int, str] = {}
     for process in Path("/proc").iterdir():
         if process.name.isdigit() and is_alive(int(process.name)):
@@ -75,6 +75,7 @@ def test_demo_passes_and_cleans_up(
     assert summary[1] == summary[2]
     assert int(summary[1]) >= 10
     assert measured in result.out
+    assert list(Path(cli.env["XDG_CACHE_HOME"]).glob("waypost/*")) == []
     assert demo_processes(cli) == {}
     assert list(tmp_path.glob("waypost-demo-*")) == []
 

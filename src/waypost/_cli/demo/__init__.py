@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 @click.group(invoke_without_command=True, short_help="Run a failover demo with live traffic.")
 @click.pass_context
 def demo(context: click.Context) -> int:
-    """Kill a provider and the registry, and roll out a faulty version, all under load.
+    """Kill a provider and the registry, roll out a faulty version, and call through the proxy.
 
     The demo takes about 30 seconds. It uses free ports and a temporary directory, and cleans up
     when it exits.

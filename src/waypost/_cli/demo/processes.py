@@ -109,8 +109,8 @@ class DemoProcesses:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
-                # Keep the child's temporary files in the demo directory, which is deleted on exit.
-                env=os.environ | {"TMPDIR": str(self._directory)},
+                # Keep the child's files in the demo directory, which is deleted on exit.
+                env=os.environ | dict.fromkeys(("TMPDIR", "XDG_CACHE_HOME"), str(self._directory)),
             )
         started = self._running[name] = DemoProcess(name, process)
         try:

@@ -10,8 +10,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import httpx2
+
 from waypost._cli.demo.ports import free_ports
-from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until_given
+from waypost._cli.demo.processes import (
+    WAIT_S_MAX,
+    DemoFailure,
+    DemoProcess,
+    DemoProcesses,
+    until,
+    until_given,
+)
 from waypost._cli.demo.provider import FAULTY
 from waypost._cli.demo.screen import DemoScreen, ms_since, s_since
 from waypost._cli.demo.traffic import Sample, Traffic
@@ -50,10 +59,13 @@ An even split is 0.5. The threshold is lower to allow for random variation.
 VERSION: Final = "1.0"
 ROLLBACK_S_MAX: Final = 60.0
 """How long to wait for the rollback, which usually takes about ten seconds."""
+PROXY_CALLS: Final = 50
+"""The number of calls through the proxy, which is enough to reach every instance that it uses."""
 NEXT: Final = """
 Next steps:
   waypost serve --data-dir ./registry          Start your own registry
   waypost run web -- CMD                       Run and register a program
+  waypost run --upstream web:9000 -- CMD       Call it from any language
   waypost watch                                Watch instances change
   waypost --help                               List all commands"""
 
@@ -106,6 +118,7 @@ class _Scenario:
             await self._kill_the_registry()
             await self._drain_a_provider()
             await self._roll_out_a_faulty_version()
+        await self._call_through_the_proxy()
 
     async def _share(self) -> None:
         await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls to both providers")
@@ -272,6 +285,31 @@ class _Scenario:
         )
         self._check_no_failure("after the rollback", ended)
 
+    async def _call_through_the_proxy(self) -> None:
+        screen = self._screen
+        screen.act("6. Call through the proxy, as a program in any language does")
+        survivor = self._providers[0]
+        good = {each.name: each for each in (survivor, await self._add_provider("hello-5"))}
+        (port,) = free_ports(1)
+        upstream, url = f"{SERVICE}:{port}", f"http://127.0.0.1:{port}/"
+        screen.narrate(f"waypost proxy {upstream}")
+        await self._processes.start_program(
+            "proxy", "waypost", "proxy", upstream, "--server", self.server
+        )
+        reached = await _responders(url)
+        screen.check(
+            f"{PROXY_CALLS} plain GETs of {url} reached only version {VERSION}: "
+            + ", ".join(sorted(set(reached))),
+            set(reached) <= good.keys(),
+        )
+        victim = good.pop(max(good, key=reached.count))
+        self._processes.kill(victim)
+        (other,) = good
+        screen.check(
+            f"After a kill of {victim.name}, {other} served all of the next {PROXY_CALLS} calls",
+            set(await _responders(url)) == {other},
+        )
+
     # Helpers
 
     async def _add_provider(self, name: str, version: str = VERSION) -> DemoProcess:
@@ -309,6 +347,15 @@ class _Scenario:
 
     def _check_no_failure(self, when: str, began: float) -> None:
         self._screen.check_no_failure(self._traffic, when, began)
+
+
+async def _responders(url: str) -> list[str]:
+    """Call a URL without Waypost's client, and return the provider's name for each call."""
+    try:
+        async with httpx2.AsyncClient(timeout=WAIT_S_MAX) as http:
+            return [(await http.get(url)).raise_for_status().text for _ in range(PROXY_CALLS)]
+    except httpx2.HTTPError as error:
+        raise DemoFailure(f"A call through the proxy failed with {error!r}.") from None
 
 
 def _of(traffic: Traffic, provider: DemoProcess, began: float) -> list[Sample]:
