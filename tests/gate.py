@@ -20,6 +20,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # The tutorial
     "system/docs/test_tutorial.py": (
         "test_tutorial_rolls_back_and_alerts_without_a_failed_call",
+        "test_readme_sets_a_policy_and_calls_from_node",
         "test_chinese_tutorial_has_the_same_steps",
     ),
     # Servers and clients under 'waypost run'

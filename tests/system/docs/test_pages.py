@@ -86,6 +86,7 @@ def test_home_page_example_works(server: str, tmp_path: Path) -> None:
         (tmp_path / name).write_text(code)
     [command] = re.findall(rf"Run it with `(waypost run orders -- {server} .*)`", page)
     [call] = re.findall(r"`(waypost run -- .*?)`", page)
+    [curl] = re.findall(r"(?m)^waypost run --upstream .*", page)
 
     with (
         private_loopback(),
@@ -94,5 +95,7 @@ def test_home_page_example_works(server: str, tmp_path: Path) -> None:
     ):
         provider.expect(lambda: "Waypost registered" in provider.err, "it has registered")
         called = run_process(call.split(), cwd=tmp_path, env=env)
+        proxied = run_process(curl.split(), cwd=tmp_path, env=env)
 
+    assert proxied.json == {"name": "tea"}, proxied
     assert called.out == "{'name': 'tea'}\n", called

@@ -29,6 +29,12 @@ def test_examples_import_nothing_from_waypost() -> None:
         assert not re.search(r"(?m)^ *(import|from) waypost", path.read_text()), path
 
 
+def test_chinese_readme_has_the_same_commands() -> None:
+    code = re.compile(r"(?ms)^```(?:sh|js|toml)\n.*?^```|`waypost (?:allow|apply) .*?`")
+
+    assert code.findall((ROOT / "README.zh.md").read_text()) == code.findall(README)
+
+
 def test_production_commands_match_the_tested_guides() -> None:
     def commands(text: str) -> set[str]:
         lines = re.findall(r"^(?:\$ )?(waypost [^#\n]*)", text, re.MULTILINE)
@@ -39,7 +45,6 @@ def test_production_commands_match_the_tested_guides() -> None:
 
     assert commands(production)
     assert commands(production) - commands(guides) == set()
-    assert commands(production) <= commands((ROOT / "README.zh.md").read_text())
 
 
 def test_figures_match_the_benchmark_results() -> None:

@@ -1,4 +1,4 @@
-"""Run the tutorial and some recipes from their own code blocks."""
+"""Run the tutorial, the README and some recipes from their own code blocks."""
 
 import json
 import math
@@ -21,6 +21,7 @@ from tests.support.processes import Process
 pytestmark = pytest.mark.timeout(600)
 
 TUTORIAL = (ROOT / "docs/tutorials/quickstart.md").read_text()
+README = (ROOT / "README.md").read_text()
 SECURED_NODE = """
 waypost cluster secret --output secret
 waypost serve --data-dir data --secret-file secret --https-port 8501 &
@@ -161,6 +162,8 @@ def test_tutorial_rolls_back_and_alerts_without_a_failed_call(tmp_path: Path) ->
 
     output = _run(steps, tmp_path)
 
+    assert '{"cents":1350}' in output
+    assert "round_robin" in output
     assert "The deploy failed with exit code 5." in output
     assert "fails more often" in output
     assert re.findall(r"(?m)^ +\d+ (\d{3} .*)", output) == ['200 {"cents":900}']
@@ -170,6 +173,45 @@ def test_tutorial_rolls_back_and_alerts_without_a_failed_call(tmp_path: Path) ->
 
 def test_chinese_tutorial_has_the_same_steps() -> None:
     assert _steps((ROOT / "docs/zh/quickstart.md").read_text()) == _steps(TUTORIAL)
+
+
+def test_readme_sets_a_policy_and_calls_from_node(tmp_path: Path) -> None:
+    installed("node", "nodejs")
+    for name, text in re.findall(r"(?s)\sas `(\w+\.\w+)`[^\n]*\n\n```\w+\n(.*?)```", README):
+        (tmp_path / name).write_text(text)
+    serve, orders, _, node, *_ = re.findall(r"(?m)^waypost .*", README)
+    [apply] = re.findall(r"`(waypost apply .*?)`", README)
+    script = f"""
+        {serve} &
+        {orders} &
+        until waypost resolve orders | grep passing; do sleep 0.2; done
+        {apply} > /dev/null
+        {node}
+        waypost describe orders
+    """
+
+    output = _run([script], tmp_path)
+
+    assert "{ name: 'tea' }" in output
+    assert "round_robin" in output
+
+
+def test_readme_token_allows_only_the_named_services(tmp_path: Path) -> None:
+    [allow] = re.findall(r"`(waypost allow .*?)`", README)
+    [variable] = re.findall(r"`(WAYPOST=.*?)`", README)
+    script = f"""
+        register() {{ waypost register $1 --host 127.0.0.1 --port 9 --ttl 0; }}
+        register prices
+        register bills
+        {allow}
+        export {variable}
+        register orders
+        waypost resolve prices
+        register prices || echo "[refused $?]"
+        waypost resolve bills || echo "[refused $?]"
+    """
+
+    assert _run([SECURED_NODE, script], tmp_path).count("[refused 4]") == 2
 
 
 def test_node_curl_and_redis_cli_call_through_the_proxy(tmp_path: Path) -> None:

@@ -90,7 +90,7 @@ def default_ports() -> Iterator[None]:
 def test_readme_example_works_unchanged(machine: Machine) -> None:
     readme = (ROOT / "README.md").read_text("utf-8")
     serve = re.findall(r"^waypost (serve .*)", readme, re.MULTILINE)[0]
-    run, call = re.findall(r"^waypost (run .*)", readme, re.MULTILINE)
+    run, call, _node = re.findall(r"^waypost (run .*)", readme, re.MULTILINE)
     provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
     (machine.directory / "orders.py").write_text(provider)
     (machine.directory / "call.py").write_text(consumer)
@@ -173,6 +173,7 @@ def test_demo_passes(machine: Machine) -> None:
     output = machine.waypost(*command.split()).finish()
 
     assert re.search(r"\b(\d+) of \1 checks passed", output)
+    assert "Call through the proxy" in output
     (port,) = re.findall(r"started on \S+:(\d+)", output)
     assert int(port) < 32_768, "Any socket could take this port while the registry restarts."
 
