@@ -38,7 +38,7 @@ SHOP = {
     "sessions": Service(2, 2),
     "fraud": Service(2, 60),
     "ledger": Service(3, 14),
-    "geocoder": Service(2, 150, error_rate=0.1),  # Red, but retries prevent an alarm.
+    "geocoder": Service(2, 150, error_rate=0.03),  # Too few errors to degrade it.
     "labels": Service(1, 30),
     "images": Service(4, 22),
 } | dict.fromkeys(
