@@ -38,6 +38,7 @@ console   history queries and the web console on a large registry (requires Chro
 ``--against COMMIT`` compares this build with another commit. See ``benchmarks/against.py``.
 ``python -m benchmarks.balancing`` simulates the tail latency of the balancing policies.
 ``python -m benchmarks.soak`` checks for two hours that nodes and clients do not leak memory.
+``python -m benchmarks.soak.hosted`` does the same for 'waypost run' and 'waypost proxy'.
 """
 
 import argparse

@@ -1,0 +1,168 @@
+"""Check that hosted programs and the proxy level off: ``python -m benchmarks.soak.hosted``.
+
+A server and a consumer run under 'waypost run', beside 'waypost proxy' and a secured node. They
+call two services over HTTP and TCP. Every second, an instance with a new id, port and version
+replaces the oldest one. The run passes if the calls succeed, and if the memory, threads and
+descriptors of no process grow during the second half. It requires Linux.
+"""
+
+import argparse
+import asyncio
+import statistics
+import sys
+import time
+from collections import Counter, deque
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+from aiohttp import web
+
+import waypost
+from benchmarks.clusters import wait_for
+from benchmarks.deployed import servers
+from benchmarks.servers import PYTHON
+from waypost._cli.demo.ports import free_ports
+
+REPLICAS = 3
+CRASH_EVERY = 5
+"""One in this many instances closes its port a second before it is deregistered."""
+FAILED_SHARE_MAX = 0.01
+"""The share of each URL's calls that may fail, because a crash ends the calls in flight."""
+
+
+class Usage(NamedTuple):
+    mib: float
+    threads: float
+    descriptors: float
+
+
+GROWTH_MAX = Usage(mib=0.5, threads=1.5, descriptors=5)
+"""The growth that counts as flat. In 30 minutes, a leak of 600 bytes per instance exceeds it."""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.soak.hosted", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=30)
+    minutes = parser.parse_args().minutes
+    with servers.waypost(PYTHON, 1) as node, servers.Processes() as processes:
+        watched, urls = _start(processes, node.connection_string)
+        samples = asyncio.run(_churn(node.connection_string, watched, minutes))
+        calls = Counter((processes.directory / "calls").read_text().splitlines())
+    passed = True
+    for name, url in urls.items():
+        results = Counter({key.split()[1]: n for key, n in calls.items() if key.split()[0] == url})
+        print(f"Calls {name}: {dict(results)}")
+        passed &= results["200"] >= (1 - FAILED_SHARE_MAX) * results.total() > 0
+    for name, usages in samples.items():
+        passed &= levels_off(name, usages)
+    print("PASSED" if passed else "FAILED")
+    return 0 if passed else 1
+
+
+def levels_off(name: str, usages: Sequence[Usage]) -> bool:
+    """Print the growth of a process during the second half, and return True if it is flat."""
+    half = usages[len(usages) // 2 :]
+    lines = (statistics.linear_regression(range(len(half)), c) for c in zip(*half, strict=True))
+    growth = Usage(*(line.slope * len(half) for line in lines))
+    is_flat = all(value <= limit for value, limit in zip(growth, GROWTH_MAX, strict=True))
+    print(
+        f"{name}: {growth.mib:+.2f} MiB, {growth.threads:+.1f} threads, "
+        f"{growth.descriptors:+.1f} descriptors, {'flat' if is_flat else 'GROWS'}"
+    )
+    return is_flat
+
+
+def _start(
+    processes: servers.Processes, registry: str
+) -> tuple[dict[str, psutil.Process], dict[str, str]]:
+    """Start the programs, and return their processes and the URLs that the consumer calls."""
+    watched = {}
+    variables = f"WAYPOST={registry}", f"XDG_CACHE_HOME={processes.directory}"
+    (processes.directory / "programs.py").symlink_to(Path(__file__).with_name("programs.py"))
+
+    def start(command: str, *program: str) -> psutil.Process:
+        line = "env", *variables, PYTHON, "-m", "waypost", *command.split(), *program
+        process = psutil.Process(processes.start(*line).pid)
+        processes.callback(_kill_children, process)
+        return process
+
+    front, *ports = free_ports(5)
+    urls = {"to the server": "http://front.waypost", "by name": "http://web.waypost"}
+    ways = "the proxy, HTTP", "the proxy, TCP", "--upstream, HTTP", "--upstream, TCP"
+    urls |= {f"through {w}": f"http://127.0.0.1:{p}" for w, p in zip(ways, ports, strict=True)}
+    watched["proxy"] = start(f"proxy web:{ports[0]} tcp://raw:{ports[1]}")
+    uvicorn = f"-m uvicorn programs:app --no-access-log --port {front}"
+    parents = {"server": start("run front --", PYTHON, *uvicorn.split())}
+    wait_for(lambda: "registered front/" in _log(processes), "the server")
+    upstreams = f"--upstream web:{ports[2]} --upstream tcp://raw:{ports[3]}"
+    consumer = PYTHON, "programs.py", "calls", *urls.values()
+    parents["consumer"] = start(f"run {upstreams} --", *consumer)
+    wait_for((processes.directory / "calls").exists, "the consumer")
+    for name, parent in parents.items():
+        watched[f"{name}'s parent"] = parent
+        watched[f"{name}'s supervisor"], watched[name] = parent.children(recursive=True)
+    return watched, urls
+
+
+def _log(processes: servers.Processes) -> str:
+    return (processes.directory / "log").read_text().lower()
+
+
+def _kill_children(parent: psutil.Process) -> None:
+    with suppress(psutil.NoSuchProcess):
+        for child in parent.children(recursive=True):
+            child.kill()
+
+
+async def _churn(
+    address: str, watched: dict[str, psutil.Process], minutes: float
+) -> dict[str, list[Usage]]:
+    """Replace an instance and sample all processes once a second."""
+    samples = {name: list[Usage]() for name in watched}
+    running = deque[tuple[web.ServerRunner, list[waypost.Registration]]]()
+    began_s = time.monotonic()
+    async with waypost.connect(address, cache_dir=None) as registry:
+        for number in range(round(minutes * 60) + 1):
+            running.append(await _serve(registry, number))
+            if len(running) > REPLICAS:
+                runner, registrations = running.popleft()
+                for registration in registrations:
+                    await registration.deregister()
+                await runner.cleanup()
+                if number % CRASH_EVERY == 0:
+                    await running[0][0].cleanup()
+            for name, process in watched.items():
+                if process.status() == psutil.STATUS_ZOMBIE:
+                    raise RuntimeError(f"The {name} has exited. See its output above.")
+                mib = process.memory_info().rss / 2**20
+                samples[name].append(Usage(mib, process.num_threads(), process.num_fds()))
+            if number % 60 == 0:
+                latest = ("{} {:.1f}/{}/{}".format(k, *v[-1]) for k, v in samples.items())
+                cpu_s = sum(sum(each.cpu_times()[:2]) for each in watched.values())
+                head = f"{number // 60:2} min, {cpu_s:.0f} s of CPU, MiB/threads/descriptors:"
+                print(head, ", ".join(latest), flush=True)
+            await asyncio.sleep(began_s + number + 1 - time.monotonic())
+    return samples
+
+
+async def _serve(
+    registry: waypost.Registry, number: int
+) -> tuple[web.ServerRunner, list[waypost.Registration]]:
+    async def respond(_: web.BaseRequest) -> web.Response:
+        return web.Response(text="ok")
+
+    runner = web.ServerRunner(web.Server(respond), shutdown_timeout=1)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    host, port = runner.addresses[0]
+    return runner, [
+        await registry.register(name, id=f"i{number}", host=host, port=port, version=f"v{number}")
+        for name in ("web", "raw")
+    ]
+
+
+if __name__ == "__main__":
+    sys.exit(main())
