@@ -1,6 +1,7 @@
 """Run the named benchmarks, or all of them: ``python -m benchmarks [NAME …]``.
 
-deployed  secured clusters compared with etcd and Consul: the first table of RESULTS.md
+results   measure and write all published figures (only if named; see its ``--help``)
+deployed  secured clusters compared with an earlier commit, etcd and Consul
           (has its own options; see ``python -m benchmarks deployed --help``)
 fleet     thousands of secured clients: their cost, the failure of a node, and learners
           (has its own options; see ``python -m benchmarks fleet --help``)
@@ -80,7 +81,7 @@ NAMES = (
 
 
 def main() -> int:
-    if sys.argv[1:2] in (["deployed"], ["fleet"], ["calls"]):
+    if sys.argv[1:2] in (["results"], ["deployed"], ["fleet"], ["calls"]):
         return importlib.import_module(f"benchmarks.{sys.argv[1]}").main(sys.argv[2:])
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",

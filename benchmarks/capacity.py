@@ -18,29 +18,37 @@ import uvloop
 
 import waypost
 from benchmarks import checks
+from benchmarks.calls.report import Table, print_table
 from benchmarks.deployed import servers
 from benchmarks.deployed.servers import INSTANCE, Server
 from benchmarks.idle import processor_ns
+from benchmarks.rounds import Figures
 from benchmarks.servers import PYTHON
 from waypost._net.open_files import raise_files_max
 
 INSTANCES = 30_000
 REQUESTS = 1_000
-CLIENTS = 1_000
+CLIENTS = 500
 WATCHES = 10
 """The number of watches per client."""
-CHECKS = 4_000
-CHECK_INTERVAL_S = 10
+CHECKS = 2_000
+CHECK_INTERVAL_S = 4
+IDLE_S = 3
 _BATCH = 500
 
 
 @contextlib.contextmanager
-def _cost(what: str, pid: int, count: float, *, shows_memory: bool = False) -> Iterator[None]:
-    """Print the CPU time, and optionally the memory, that a node needs for each unit of work."""
-    ns, mb = processor_ns(pid), checks.rss_mb(pid)
+def _cpu(figures: Figures, work: str, pid: int, count: float) -> Iterator[None]:
+    before_ns = processor_ns(pid)
     yield
-    memory = f"{(checks.rss_mb(pid) - mb) * 1000 / count:8.2f} kB" if shows_memory else ""
-    print(f"  {what:52}{(processor_ns(pid) - ns) / 1000 / count:9.2f} µs{memory}", flush=True)
+    figures[f"CPU {work}, µs"] = (processor_ns(pid) - before_ns) / 1000 / count
+
+
+@contextlib.contextmanager
+def _memory(figures: Figures, unit: str, pid: int, count: int) -> Iterator[None]:
+    before_mb = checks.rss_mb(pid)
+    yield
+    figures[f"Memory per {unit}, kB"] = (checks.rss_mb(pid) - before_mb) * 1000 / count
 
 
 def _register_in_batches(server: Server, count: int, **fields: object) -> None:
@@ -52,18 +60,18 @@ def _register_in_batches(server: Server, count: int, **fields: object) -> None:
         assert all(result["status"] == 200 for result in report["results"]), report["results"][0]
 
 
-def _instances(what: str, ttl: int) -> None:
+def _instances(figures: Figures) -> None:
     with servers.waypost(PYTHON, 1) as server:
         (pid,) = server.pids
-        with _cost(f"an empty node of {checks.rss_mb(pid):.0f} MB, per second", pid, 5):
-            time.sleep(5)
-        with _cost(f"{what}, registered in a batch", pid, INSTANCES, shows_memory=True):
-            _register_in_batches(server, INSTANCES, ttl=ttl)
-        with _cost(f"the node with these {INSTANCES:,} instances, per second", pid, 5):
-            time.sleep(5)
+        figures["Memory of an empty node, MB"] = checks.rss_mb(pid)
+        with (
+            _cpu(figures, "per registration in a batch", pid, INSTANCES),
+            _memory(figures, "instance with its own lease", pid, INSTANCES),
+        ):
+            _register_in_batches(server, INSTANCES)
 
 
-def _requests() -> None:
+def _requests(figures: Figures) -> None:
     with servers.waypost(PYTHON, 3) as server:
         leader, follower, _ = server.pids
         address = server.endpoint.url.removeprefix("https://")
@@ -79,17 +87,19 @@ def _requests() -> None:
                 assert response.status < 300, response.status
 
         with (
-            _cost("a registration over HTTPS, on a follower", follower, REQUESTS),
-            _cost("a registration over HTTPS, on the leader", leader, REQUESTS),
+            _cpu(figures, "per registration over HTTPS, on a follower", follower, REQUESTS),
+            _cpu(figures, "per registration over HTTPS, on the leader", leader, REQUESTS),
         ):
             repeat("PUT", "web/instances/web-1", INSTANCE)
-        with _cost("a renewal over HTTPS", leader, REQUESTS):
+        with _cpu(figures, "per renewal over HTTPS", leader, REQUESTS):
             repeat("POST", "orders/instances/i0/renew")
-        with _cost("a lookup of ten instances over HTTPS", leader, REQUESTS):
+        with _cpu(figures, "per lookup of ten instances over HTTPS", leader, REQUESTS):
             repeat("GET", "orders")
+        with _cpu(figures, "of an idle leader per second", leader, IDLE_S):
+            time.sleep(IDLE_S)
 
 
-async def _watches(server: Server) -> None:
+async def _watches(figures: Figures, server: Server) -> None:
     (pid,) = server.pids
     async with contextlib.AsyncExitStack() as stack:
         clients = []
@@ -97,14 +107,17 @@ async def _watches(server: Server) -> None:
             client = waypost.connect(server.connection_string, cache_dir=None)
             clients.append(await stack.enter_async_context(client))
             await clients[-1].register(f"s{number % 100}", id=f"i{number}", port=1)
-        with _cost("a watch of ten instances, opened", pid, CLIENTS * WATCHES, shows_memory=True):
+        with (
+            _cpu(figures, "to open a watch", pid, CLIENTS * WATCHES),
+            _memory(figures, "watch", pid, CLIENTS * WATCHES),
+        ):
             for client in clients:
                 names = ["orders", *(f"s{number}" for number in range(1, WATCHES))]
                 watches = [await stack.enter_async_context(client.watch(name)) for name in names]
                 await asyncio.gather(*(watch.ready() for watch in watches))
 
 
-def _checks() -> None:
+def _checks(figures: Figures) -> None:
     command = [PYTHON, "-m", "benchmarks.checks", "target"]
     with (
         subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as target,
@@ -117,21 +130,26 @@ def _checks() -> None:
         url = f"http://127.0.0.1:{int(target.stdout.readline())}/0"
         check = {"id": "page", "kind": "http", "target": url, "interval": CHECK_INTERVAL_S}
         _register_in_batches(server, CHECKS, ttl=0)
-        with _cost("an HTTP check, added and first probed", pid, CHECKS, shows_memory=True):
+        with _memory(figures, "HTTP check", pid, CHECKS):
             _register_in_batches(server, CHECKS, ttl=0, checks=[check])
             time.sleep(CHECK_INTERVAL_S)
-        with _cost("a probe", pid, CHECKS):
+        with _cpu(figures, "per probe of an HTTP check", pid, CHECKS):
             time.sleep(CHECK_INTERVAL_S)
         (service, *_) = server.endpoint.request("GET", "/api/v1/services/s0")["instances"]
         assert service["health"] == "passing"
 
 
+def measure() -> Figures:
+    figures: Figures = {}
+    _instances(figures)
+    _requests(figures)
+    with servers.waypost(PYTHON, 1) as server:
+        uvloop.run(_watches(figures, server))
+    _checks(figures)
+    return figures
+
+
 def main() -> None:
     raise_files_max()
     logging.getLogger("waypost").setLevel(logging.ERROR)  # Nothing listens on the instances' port.
-    _instances("a permanent instance", 0)
-    _instances("an instance with its own lease", 600)
-    _requests()
-    with servers.waypost(PYTHON, 1) as server:
-        uvloop.run(_watches(server))
-    _checks()
+    print_table(Table("Unit", {"Cost": [measure() for _ in range(3)]}, {}))

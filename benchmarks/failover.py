@@ -51,13 +51,20 @@ def main() -> None:
     logging.getLogger("waypost").setLevel(logging.ERROR)  # Lost connections are expected.
     print(f"Longest gap between responses around a SIGKILL, at {RATE} writes/s (open loop):")
     for engine in ("raft", "paxos"):
-        with our_cluster(engine) as cluster:
-            _show(engine, asyncio.run(_kills(cluster, _through_the_library(cluster), KILLS)))
+        _show(engine, measure(engine, KILLS))
     if not etcd_version():
         print("Skipped etcd, which is not installed. Run 'apt-get install etcd-server'.")
         return
-    with etcd_cluster() as other:
-        _show("etcd", asyncio.run(_kills(other, _through_grpc(other), ETCD_KILLS)))
+    _show("etcd", measure("etcd", ETCD_KILLS))
+
+
+def measure(engine: str, kills: int, etcd: str = "etcd") -> tuple[list[float], int, int]:
+    """Return the outage of each kill in seconds, and the numbers of sent and failed writes."""
+    if engine == "etcd":
+        with etcd_cluster(etcd) as other:
+            return asyncio.run(_kills(other, _through_grpc(other), kills))
+    with our_cluster(engine) as cluster:
+        return asyncio.run(_kills(cluster, _through_the_library(cluster), kills))
 
 
 def _show(name: str, found: tuple[list[float], int, int]) -> None:

@@ -10,20 +10,21 @@ the proportional share without files, which is the cost of one more replica.
 import os
 import shutil
 import socket
-import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
 from benchmarks import tls
+from benchmarks.calls.report import Table, print_table
 from benchmarks.servers import ours
 
-ROUNDS, SETTLE_S, IDLE_S, TIMEOUT_S = 5, 3.0, 5.0, 60.0
+ROUNDS, SETTLE_S, IDLE_S, TIMEOUT_S = 5, 3.0, 3.4, 60.0
+"""The idle time covers one heartbeat."""
 FILES = {
     "api.py": "import fastapi\napp = fastapi.FastAPI()\napp.get('/')(lambda: 1)",
     "shop.py": """
@@ -41,7 +42,7 @@ SERVERS = {
     "Node": "node web.js {port}",
 }
 RUN = "{python} -m waypost run bench --port {port} -- "
-COLUMNS = "first response, ms", "registered, ms", "idle CPU, ms/s", "memory, MiB"
+ROWS = "First response, ms", "Registered, ms", "Idle CPU, ms/s", "Memory, MiB"
 
 
 def _responds(port: int) -> bool:
@@ -65,7 +66,7 @@ def _memory_mib(tree: list[psutil.Process]) -> float:
 
 
 def measure(line: str, python: str, directory: Path, registry: str) -> tuple[float, ...]:
-    """Return the ``COLUMNS`` of one start. A plain server counts as registered once it responds."""
+    """Return the ``ROWS`` of one start. A plain server counts as registered once it responds."""
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     command, env = line.format(python=python, port=port).split(), os.environ | {"WAYPOST": registry}
@@ -93,8 +94,8 @@ def measure(line: str, python: str, directory: Path, registry: str) -> tuple[flo
         process.wait()
 
 
-def main(pythons: Sequence[str] = ()) -> None:
-    pythons = pythons or [sys.executable]
+def compare(pythons: Mapping[str, str], rounds: int) -> Iterator[Table]:
+    """Yield a table for each server. ``pythons`` has the interpreter for each column's title."""
     with (
         tls.secret_option() as secret,
         ours(*secret) as node,
@@ -107,19 +108,21 @@ def main(pythons: Sequence[str] = ()) -> None:
             if server == "Node" and not shutil.which("node"):
                 print("Node is not installed.")
                 continue
-            print(f"{server:30}", *(f"{each:>19}" for each in COLUMNS), flush=True)
-            starts = [(line, pythons[0]), *((RUN + line, each) for each in pythons)]
-            rounds = [
-                [measure(*each, directory, registry) for each in starts] for _ in range(ROUNDS)
-            ]
-            plain, *builds = (
-                [statistics.median(column) for column in zip(*runs, strict=True)]
-                for runs in zip(*rounds, strict=True)
-            )
-            print(f"{'  alone':30}", *(f"{each:19.1f}" for each in plain))
-            for python, figures in zip(pythons, builds, strict=True):
-                added = (f"{a - b:+19.1f}" for a, b in zip(figures, plain, strict=True))
-                print(f"  {python[-28:]:28}", *added, flush=True)
+            results = {column: [] for column in ("Alone", *pythons)}
+            for _ in range(rounds):
+                plain = measure(line, next(iter(pythons.values())), directory, registry)
+                results["Alone"].append(dict(zip(ROWS, plain, strict=True)))
+                for column, python in pythons.items():
+                    hosted = measure(RUN + line, python, directory, registry)
+                    rows = zip(ROWS, hosted, plain, strict=True)
+                    results[column].append({row: ours - alone for row, ours, alone in rows})
+            yield Table(server, results, {})
+
+
+def main(pythons: Sequence[str] = ()) -> None:
+    columns = {f"Added with {python}": python for python in pythons or [sys.executable]}
+    for table in compare(columns, ROUNDS):
+        print_table(table)
 
 
 if __name__ == "__main__":

@@ -22,8 +22,8 @@ from benchmarks.calls.deployment import (
 from benchmarks.calls.envoy import Sidecar, sidecar
 from benchmarks.calls.report import Table
 from benchmarks.checks import rss_mb
-from benchmarks.fleet.rounds import Figures
 from benchmarks.idle import processor_ns
+from benchmarks.rounds import Figures
 
 QUIET_PAUSE_S, QUIET_WARM_UP, QUIET_CALLS = 0.2, 50, 100
 """The rate is that of one worker of a web server. The warm-up lasts for two idle timeouts."""

@@ -14,8 +14,8 @@ from benchmarks.calls.report import Table
 from benchmarks.checks import rss_mb
 from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
-from benchmarks.fleet.rounds import Figures
 from benchmarks.idle import processor_ns
+from benchmarks.rounds import Figures
 from tests.support.downloads import installed
 from waypost._cli.demo.ports import free_ports
 

@@ -18,11 +18,9 @@ from functools import partial
 from benchmarks import against, consul, idle, load
 from benchmarks.against import Build
 from benchmarks.deployed import report, servers
-from benchmarks.deployed.report import ON_ETCD, OURS, UNSECURED, Figures, Key
+from benchmarks.deployed.report import BASELINE, ON_ETCD, OURS, UNSECURED, Figures, Key
 from benchmarks.servers import etcd_version, ours
 
-BASELINE = "be2815c5"
-"""The commit to which the targets refer."""
 HTTPS_ROWS = ("register", "consul", "renew", "resolve")
 ROWS = (*HTTPS_ROWS, "native", "idle")
 SETUPS = ("1", "3", ON_ETCD)
@@ -31,7 +29,7 @@ Step = Callable[[], Figures]
 
 def main(arguments: Sequence[str] = ()) -> int:
     """Run the benchmark and print its table. Return 1 if a target is missed, else 0."""
-    options = _parse(arguments)
+    options = parse(arguments)
     etcds = {
         f"etcd {etcd_version(program).split()[-1]}": program for program in options.etcd_programs
     }
@@ -39,15 +37,13 @@ def main(arguments: Sequence[str] = ()) -> int:
         if ON_ETCD in options.nodes:
             for build in (here, other):
                 build.run("-m", "pip", "install", "--quiet", "grpcio")
-        rounds = measure(here, other, etcds, options)
+        rounds = measure([other, here], etcds, options)
     run = report.Run(rounds, other.name, list(etcds))
     print(f"\n{report.table(run)}")
-    if options.write:
-        report.write(run, options.seconds)
     return 0 if all(row.is_met for row in report.rows(run)) else 1
 
 
-def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks deployed", description=__doc__)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
     parser.add_argument(
@@ -56,12 +52,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=2, help="the duration of each load")
     parser.add_argument("--against", default=BASELINE, help="a commit, or a checkout with a .venv")
-    parser.add_argument(
-        "--write", action="store_true", help="update RESULTS.md, its chart and the README"
-    )
     options = parser.parse_args(arguments)
-    if options.write and (options.rows, options.nodes) != (ROWS, SETUPS):
-        parser.error("--write needs the whole table. Omit --rows and --nodes.")
     options.etcd_programs = os.environ.get("WAYPOST_BENCH_ETCD", "etcd").split(",")
     for program in (*options.etcd_programs, "wrk", "cc", "openssl"):
         if not shutil.which(program):
@@ -70,10 +61,10 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def measure(
-    here: Build, other: Build, etcds: dict[str, str], options: argparse.Namespace
+    builds: Sequence[Build], etcds: dict[str, str], options: argparse.Namespace
 ) -> list[Figures]:
-    """Return the figures of each round."""
-    steps = _steps(here, other, etcds, options)
+    """Return the figures of each round. This build is the last of ``builds``."""
+    steps = _steps(builds, etcds, options)
     rounds: list[Figures] = [{} for _ in range(options.rounds)]
     began = time.monotonic()
 
@@ -89,13 +80,13 @@ def measure(
             record(number, step())
     if "idle" in options.rows:
         print("Measuring idle clients …", flush=True)
-        for number, figures in enumerate(_idle((here, other), options.rounds)):
+        for number, figures in enumerate(_idle(builds, options.rounds)):
             record(number, figures)
     return rounds
 
 
 def _steps(
-    here: Build, other: Build, etcds: dict[str, str], options: argparse.Namespace
+    builds: Sequence[Build], etcds: dict[str, str], options: argparse.Namespace
 ) -> list[Step]:
     """Return the steps of one round. Steps whose results are compared run close together."""
     steps: list[Step] = []
@@ -103,17 +94,16 @@ def _steps(
     if rows.intersection(HTTPS_ROWS):
         # The etcd engine is also compared with etcd itself, which runs with three members.
         for nodes in sorted({1 if setup == "1" else 3 for setup in options.nodes}):
-            steps += [partial(_waypost, build, nodes, rows, seconds) for build in (other, here)]
+            steps += [partial(_waypost, build, nodes, rows, seconds) for build in builds]
             steps += [partial(_etcd, *each, nodes, rows, seconds) for each in etcds.items()]
             if nodes == 1 and consul.PROGRAM and rows & {"consul", "resolve"}:
                 steps.append(partial(_consul, consul.PROGRAM, rows, seconds))
         if ON_ETCD in options.nodes:
             program = [*etcds.values()][-1]
-            steps += [partial(_on_etcd, build, program, rows, seconds) for build in (other, here)]
+            steps += [partial(_on_etcd, build, program, rows, seconds) for build in builds]
     if "native" in rows:
-        steps.append(partial(_native, other, seconds))
-        steps.append(partial(_native, here, seconds))
-        steps.append(partial(_unsecured, here, seconds))
+        steps += [partial(_native, build, seconds) for build in builds]
+        steps.append(partial(_unsecured, builds[-1], seconds))
     return steps
 
 

@@ -1,17 +1,19 @@
 """Present the figures of a run as a Markdown table, an SVG chart and a sentence for the README."""
 
-import datetime
+# Chinese text needs its own punctuation.
+# ruff: noqa: RUF001
+
 import os
-import platform
 import re
 import statistics
-import subprocess
 import textwrap
 from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).parents[2]
+from benchmarks.rounds import format_median, markdown
+
+BASELINE = "be2815c5"
+"""The commit that the targets for a speedup refer to. Against others, the target is no loss."""
 OURS = "Waypost"
 UNSECURED = "unsecured"
 ON_ETCD = "etcd"
@@ -25,7 +27,7 @@ _TITLES = {
     "native": "Register over the native protocol",
     "idle": "CPU of an idle client and its node, clients {}",
 }
-_COST_UNITS = {"idle": " µs/s"}
+_COST_UNITS = {"idle": "µs/s"}
 """The units of the rows in which lower values are better. All other rows are rates."""
 _TIMES = "\N{MULTIPLICATION SIGN}"
 _NO_LOSS = 0.95
@@ -45,36 +47,39 @@ Figures = dict[Key, float]
 class Run(NamedTuple):
     rounds: list[Figures]
     commit: str
+    """The other build, or an empty string if there is none."""
     etcds: list[str]
     """The names of the etcd sides. Targets refer to the last one."""
 
     @property
-    def others(self) -> list[str]:
-        """The sides that have a column besides this build."""
+    def peers(self) -> list[str]:
+        """The sides that are not Waypost."""
         sides = dict.fromkeys([*self.etcds, *(key.side for key in self.rounds[0])])
-        return [side for side in sides if side not in (OURS, UNSECURED, self.commit)] + [
-            self.commit
-        ]
+        return [side for side in sides if side not in (OURS, UNSECURED, self.commit)]
 
 
 class Row(NamedTuple):
     kind: str
     title: str
     setup: str
-    values: dict[str, float]
-    """The median of each side."""
-    ratios: dict[str, float]
-    """For each other side, the median of the per-round ratios of this build to that side."""
+    values: dict[str, list[float]]
+    """The figure of each side in each round."""
+    ratios: dict[str, list[float]]
+    """The ratio of this build to each side in each round."""
     targets: dict[str, float]
     """The limit for the ratio to each side that has one."""
 
     def meets(self, side: str) -> bool:
-        ratio, limit = self.ratios[side], self.targets[side]
+        ratio, limit = statistics.median(self.ratios[side]), self.targets[side]
         return ratio <= limit if self.kind in _COST_UNITS else ratio >= limit
 
     @property
     def is_met(self) -> bool:
         return all(map(self.meets, self.targets))
+
+
+def is_baseline(commit: str) -> bool:
+    return commit.startswith(BASELINE[:7])
 
 
 def _targets(run: Run, kind: str, setup: str) -> dict[str, float]:
@@ -86,7 +91,7 @@ def _targets(run: Run, kind: str, setup: str) -> dict[str, float]:
     if kind in ("renew", "resolve") or setup == ON_ETCD:
         return {run.commit: _NO_LOSS}
     to_etcd = {run.etcds[-1]: 1.4 if setup == "1" else 2} if kind == "register" else {}
-    return {run.commit: 1.6, **to_etcd}
+    return {run.commit: 1.6 if is_baseline(run.commit) else _NO_LOSS, **to_etcd}
 
 
 def rows(run: Run) -> Iterator[Row]:
@@ -98,40 +103,39 @@ def rows(run: Run) -> Iterator[Row]:
             setup = "3" if key.setup == ON_ETCD else key.setup
             keys = {each.side: each for each in run.rounds[0] if each[:2] == (key.row, setup)}
             keys |= {each.side: each for each in run.rounds[0] if each[:2] == key[:2]}
-            values = {s: statistics.median(r[k] for r in run.rounds) for s, k in keys.items()}
+            values = {s: [r[k] for r in run.rounds] for s, k in keys.items()}
             ratios = {
-                side: statistics.median(figures[key] / figures[other] for figures in run.rounds)
+                side: [figures[key] / figures[other] for figures in run.rounds]
                 for side, other in keys.items()
             }
-            targets = _targets(run, kind, key.setup)
+            targets = {s: limit for s, limit in _targets(run, kind, key.setup).items() if s in keys}
             yield Row(kind, title.format(variant), key.setup, values, ratios, targets)
 
 
-def _times(ratio: float) -> str:
-    return f"{ratio:.2f} {_TIMES}" if ratio < 10 else f"{ratio:.0f} {_TIMES}"
-
-
-def table(run: Run, *, with_baseline: bool = True) -> str:
-    """Return the table. Its last two columns have the baseline commit and the targets."""
+def table(run: Run) -> str:
+    others = {side: side for side in run.peers}
+    if run.commit:
+        others[run.commit] = f"Waypost at {run.commit}"
     lines = [
-        ["Secured", "Nodes", OURS, *run.others[:-1], f"Waypost at {run.commit}", "Target"],
-        ["---", "---", *["---:"] * (1 + len(run.others)), "---"],
+        ["Secured", "Nodes", OURS, *others.values(), "Target"],
+        ["---", "---", *["---:"] * (1 + len(others)), "---"],
     ]
     for row in rows(run):
-        unit = _COST_UNITS.get(row.kind, "/s")
-        cells = [row.title, _SETUPS[row.setup], f"{row.values[OURS]:,.0f}{unit}"]
-        cells += [
-            f"{row.values[side]:,.0f} ({_times(row.ratios[side])})" if side in row.values else ""
-            for side in run.others
-        ]
+        title = f"{row.title}, {_COST_UNITS.get(row.kind, 'per second')}"
+        cells = [title, _SETUPS[row.setup], format_median(row.values[OURS])]
+        for side in others:
+            if side in row.values:
+                ratio = format_median(row.ratios[side], "{:.2f}".format)
+                cells.append(f"{format_median(row.values[side])}<br>ratio {ratio}")
+            else:
+                cells.append("")
         sign, verdicts = "≤" if row.kind in _COST_UNITS else "≥", []
         for side, limit in row.targets.items():
-            ratio = f"{row.ratios[side]:.2f}"
+            ratio = f"{statistics.median(row.ratios[side]):.2f}"
             result = f"{ratio}, met" if row.meets(side) else f"**{ratio}, missed**"
             verdicts.append(f"{sign} {limit:g} {_TIMES} {side}: {result}")
         lines.append([*cells, "; ".join(verdicts)])
-    end = None if with_baseline else -2
-    return "\n".join(f"| {' | '.join(cells[:end])} |" for cells in lines)
+    return markdown(lines)
 
 
 _COLORS = ("#0072b2", "#999999", "#555555", "#e69f00", "#cc79a7")
@@ -140,11 +144,11 @@ _COLORS = ("#0072b2", "#999999", "#555555", "#e69f00", "#cc79a7")
 
 def chart(run: Run) -> str:
     """Draw one bar for each side of each HTTPS row, on a common scale."""
-    sides = [OURS, *run.others[:-1]]
+    sides = [OURS, *run.peers]
     shown = [row for row in rows(run) if run.etcds[0] in row.values and row.setup != ON_ETCD]
-    top = max(value for row in shown for side, value in row.values.items() if side in sides)
-    left, widest, bar = 270, 400, 15
-    title = "Requests per second with TLS and 100 connections (more is better)"
+    top = max(statistics.median(values) for row in shown for values in row.values.values())
+    left, widest, bar = 270, 300, 15
+    title = "Requests per second with TLS and 100 connections: median and range (more is better)"
     parts, y = [f'<text x="12" y="22" font-weight="bold">{title}</text>'], 38
     for row in shown:
         nodes = "1 node" if row.setup == "1" else "3 nodes"
@@ -152,11 +156,12 @@ def chart(run: Run) -> str:
         for number, side in enumerate(sides):
             if side not in row.values:
                 continue
-            value, color = row.values[side], _COLORS[number % len(_COLORS)]
-            width = value / top * widest
+            values, color = row.values[side], _COLORS[number % len(_COLORS)]
+            width = statistics.median(values) / top * widest
+            label = f"{format_median(values)} {side}"
             parts += (
                 f'<rect x="{left}" y="{y}" width="{width:.1f}" height="{bar - 2}" fill="{color}"/>',
-                f'<text x="{left + width + 6:.0f}" y="{y + 11}">{value:,.0f} {side}</text>',
+                f'<text x="{left + width + 6:.0f}" y="{y + 11}">{label}</text>',
             )
             y += bar
         y += 12
@@ -168,44 +173,24 @@ def chart(run: Run) -> str:
     return "\n".join([head, f"<title>{title}</title>", background, *parts, "</svg>\n"])
 
 
-def summary(run: Run) -> str:
-    """Describe the results of three nodes, compared with the last etcd."""
-    etcd = run.etcds[-1]
+def summaries(run: Run) -> tuple[str, str]:
+    """Compare three nodes with the last etcd, in English and in Chinese."""
+    etcd, cores = run.etcds[-1], os.cpu_count()
     found = {row.kind: row for row in rows(run) if row.setup == "3"}
     chosen = [found[kind] for kind in ("register", "renew", "resolve")]
-    rates = [f"{round(row.values[OURS], -2):,.0f}" for row in chosen]
-    ratios = [f"{row.ratios[etcd]:.1f}" for row in chosen]
-    return (
-        f"With HTTPS and a token on every request, three nodes that share {os.cpu_count()} cores "
+    rates = [format_median(row.values[OURS], lambda n: f"{round(n, -2):,.0f}") for row in chosen]
+    ratios = [format_median(row.ratios[etcd], "{:.1f}".format) for row in chosen]
+    english = (
+        f"With HTTPS and a token on every request, three nodes that share {cores} cores "
         f"handle {rates[0]} registrations, {rates[1]} renewals or {rates[2]} lookups per second. "
         f"These rates are {ratios[0]}, {ratios[1]} and {ratios[2]} times those of the HTTPS "
-        f"gateway of {etcd} in the same run."
+        f"gateway of {etcd} in the same run. Each figure is the median of {len(run.rounds)} "
+        "rounds, followed by their range. The ratios also depend on the machine."
     )
-
-
-def write(run: Run, seconds: int, root: Path = ROOT) -> None:
-    """Write the chart, and replace the marked parts of RESULTS.md and the README."""
-    describe = ["git", "-C", str(ROOT), "describe", "--always", "--dirty", "--exclude=*"]
-    commit = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
-    conditions = (
-        f"Measured on {datetime.datetime.now(datetime.UTC):%Y-%m-%d} at commit "
-        f"{commit or 'unknown'}, with {os.cpu_count()} cores and "
-        f"Python {platform.python_version()}, in {len(run.rounds)} rounds of {seconds} s per load."
+    chinese = (
+        f"在使用 HTTPS 且每个请求都带令牌的情况下，共用 {cores} 个核心的三个节点每秒可处理 "
+        f"{rates[0]} 次注册、{rates[1]} 次续约或 {rates[2]} 次查询，"
+        f"分别是同一次测试中 {etcd} 的 HTTPS 网关的 {ratios[0]}、{ratios[1]} 和 {ratios[2]} 倍。"
+        f"每个数字都是 {len(run.rounds)} 轮测试的中位数，括号内是各轮的范围。倍数也因机器而异。"
     )
-    image = "![A bar chart of the HTTPS rows of the table](deployed.svg)"
-    (root / "benchmarks/deployed.svg").write_text(chart(run))
-    peers = table(run, with_baseline=False)
-    _replace(root / "benchmarks/RESULTS.md", f"{peers}\n\n{image}\n\n{conditions}")
-    _replace(root / "README.md", textwrap.fill(summary(run), 116))
-
-
-def _replace(page: Path, text: str) -> None:
-    marked = re.compile(
-        r"(<!-- Written by .*? deployed --write\. -->\n).*?(<!-- End\. -->)", re.DOTALL
-    )
-    content, count = marked.subn(
-        lambda match: f"{match[1]}\n{text}\n\n{match[2]}", page.read_text()
-    )
-    if count != 1:
-        raise RuntimeError(f"{page} must have exactly one marked part. Restore its markers.")
-    page.write_text(content)
+    return textwrap.fill(english, 116), re.sub(r" \((\S+) to (\S+)\) ?", r"（\1 至 \2）", chinese)

@@ -16,9 +16,9 @@ import argparse
 from collections.abc import Sequence
 
 from benchmarks import against
-from benchmarks.deployed import BASELINE
+from benchmarks.deployed.report import BASELINE
 from benchmarks.fleet import costs, failures, learners
-from benchmarks.fleet.rounds import OURS
+from benchmarks.rounds import OURS
 from waypost._net.open_files import raise_files_max
 
 CLIENTS = {"costs": 1_000, "recovery": 3_000, "kills": 20_000, "learners": 1_000}

@@ -15,7 +15,7 @@ from benchmarks.checks import rss_mb
 from benchmarks.deployed import servers
 from benchmarks.fleet import processes
 from benchmarks.fleet.processes import Clients, idle_usage, usage
-from benchmarks.fleet.rounds import Figures, alternate, print_table
+from benchmarks.rounds import OURS, Figures, Targets, alternate, print_table
 from benchmarks.servers import etcd_version
 from waypost._cli.demo.ports import free_ports
 
@@ -33,12 +33,17 @@ CHANGES = 30
 
 def compare(here: Build, other: Build, count: int, rounds: int) -> bool:
     """Print the costs of all sides, and return whether the targets are met."""
-    sides: dict[str, Callable[[], Figures]] = {
-        MINIMAL: partial(_minimal, count),
-        here.name: partial(_waypost, here, count),
-        other.name: partial(_waypost, other, count),
-    }
-    targets = {CHANGE: (MINIMAL, 1.5), IDLE: (other.name, 1.05), MEMORY: (other.name, 1.05)}
+    results, targets = measure([here, other], count, rounds)
+    return print_table(results, targets | dict.fromkeys((IDLE, MEMORY), (other.name, 1.05)))
+
+
+def measure(
+    builds: list[Build], count: int, rounds: int
+) -> tuple[dict[str, list[Figures]], Targets]:
+    """Return the rounds of the builds and of the other servers, and the targets for the latter."""
+    sides: dict[str, Callable[[], Figures]] = {MINIMAL: partial(_minimal, count)}
+    sides |= {build.name: partial(_waypost, build, count) for build in builds}
+    targets = {CHANGE: (MINIMAL, 1.5)}
     program = os.environ.get("WAYPOST_BENCH_ETCD", "").split(",")[-1]
     with tempfile.TemporaryDirectory() as directory:
         if program and shutil.which("go"):
@@ -48,7 +53,7 @@ def compare(here: Build, other: Build, count: int, rounds: int) -> bool:
         else:
             print("Skipped etcd. Install Go, and set WAYPOST_BENCH_ETCD to the path of etcd.")
         results = alternate(sides, rounds)
-    return print_table({here.name: results[here.name]} | results, targets)
+    return {OURS: results[OURS]} | results, targets
 
 
 def _measure(pid: int, clients: Clients, count: int) -> Figures:

@@ -13,10 +13,11 @@ from typing import Any
 from benchmarks.against import Build
 from benchmarks.checks import rss_mb
 from benchmarks.deployed import servers
+from benchmarks.deployed.report import is_baseline
 from benchmarks.deployed.servers import Node, Server
 from benchmarks.fleet import processes
 from benchmarks.fleet.processes import Usage, usage
-from benchmarks.fleet.rounds import Figures, alternate, print_table
+from benchmarks.rounds import Figures, alternate, print_table
 
 CPU = "CPU of the nodes for the recovery, s"
 POLL_S = 0.25
@@ -127,7 +128,8 @@ def _connected(
 def compare_recovery(here: Build, other: Build, count: int, rounds: int) -> bool:
     """Print the cost of the recovery from a leader kill, and return whether the target is met."""
     sides = {build.name: partial(_recovery, build.python, count) for build in (here, other)}
-    return print_table(alternate(sides, rounds), {CPU: (other.name, 0.65)})
+    limit = 0.65 if is_baseline(other.name) else 1.05
+    return print_table(alternate(sides, rounds), {CPU: (other.name, limit)})
 
 
 def _recovery(python: str, count: int) -> Figures:

@@ -13,7 +13,7 @@ from benchmarks.deployed.servers import INSTANCE, Server
 from benchmarks.fleet import processes
 from benchmarks.fleet.costs import IDLE_S
 from benchmarks.fleet.processes import Usage, idle_usage, usage
-from benchmarks.fleet.rounds import OURS, Figures, alternate, print_table
+from benchmarks.rounds import OURS, Figures, alternate, print_table
 
 LEARNERS = 3
 WRITES = 500

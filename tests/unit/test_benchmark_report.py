@@ -1,31 +1,37 @@
-"""Tests for the report of ``python -m benchmarks deployed``."""
+"""Tests for the tables and verdicts of the benchmarks."""
 
 import shutil
 from pathlib import Path
 from xml.etree import ElementTree
 
+import pytest
+
+from benchmarks import results
 from benchmarks.deployed import report
 from benchmarks.deployed.report import ON_ETCD, OURS, Key, Run
+from benchmarks.results.sections import CHART, RESULTS, SECTIONS, throughput_pages
+from benchmarks.soak.hosted import Usage, levels_off
+from tests.support.paths import ROOT
 
 
-def run_of(*speeds: tuple[float, float]) -> Run:
+def run_of(*speeds: tuple[float, float], commit: str = "old") -> Run:
     """Return a run with one round for each pair of Waypost's figure and the others' figure."""
     rounds = [
         {
             Key(row, setup, side): ours if side == OURS else theirs
             for row in ("register", "renew", "resolve")
-            for setup, side in (("3", OURS), (ON_ETCD, OURS), ("3", "etcd 3.4"), ("3", "old"))
+            for setup, side in (("3", OURS), (ON_ETCD, OURS), ("3", "etcd 3.4"), ("3", commit))
         }
-        | {Key("idle: alone", "1", OURS): ours, Key("idle: alone", "1", "old"): theirs}
+        | {Key("idle: alone", "1", OURS): ours, Key("idle: alone", "1", commit): theirs}
         for ours, theirs in speeds
     ]
-    return Run(rounds, "old", ["etcd 3.4"])
+    return Run(rounds, commit, ["etcd 3.4"])
 
 
 def test_ratio_is_the_median_of_the_ratios_within_each_round() -> None:
-    row, *_ = report.rows(run_of((400, 100), (1000, 500), (600, 50)))
+    table = report.table(run_of((400, 100), (1000, 500), (600, 50)))
 
-    assert (row.values[OURS], row.values["etcd 3.4"], row.ratios["etcd 3.4"]) == (600, 100, 4)
+    assert "| 600 (400 to 1,000) | 100 (50 to 500)<br>ratio 4.00 (2.00 to 12.00) |" in table
 
 
 def test_rates_must_exceed_their_targets_and_costs_must_stay_below() -> None:
@@ -34,19 +40,34 @@ def test_rates_must_exceed_their_targets_and_costs_must_stay_below() -> None:
     assert missed == [("register", "3"), ("idle", "1")]
 
 
-def test_writing_replaces_the_previous_figures_on_both_pages(tmp_path: Path) -> None:
-    pages = [tmp_path / "README.md", tmp_path / "benchmarks/RESULTS.md"]
-    pages[1].parent.mkdir()
-    for page in pages:
-        shutil.copy(report.ROOT / page.relative_to(tmp_path), page)
+@pytest.mark.parametrize(("commit", "is_met"), [(report.BASELINE, False), ("main", True)])
+def test_speedup_is_required_only_against_the_baseline(commit: str, is_met: bool) -> None:
+    row, *_ = report.rows(run_of((100, 100), commit=commit))
 
-    report.write(run_of((987_600, 100)), 2, tmp_path)
-    report.write(run_of((876_500, 100)), 2, tmp_path)
+    assert row.meets(commit) == is_met
+
+
+def test_writing_replaces_only_the_figures_of_its_section(tmp_path: Path) -> None:
+    pages = throughput_pages(run_of((987_600, 100)))
+    (tmp_path / "benchmarks").mkdir()
+    for page in pages:
+        shutil.copy(ROOT / page, tmp_path / page)
+    for section in SECTIONS:
+        results.write(section, {RESULTS: "Earlier figures"}, tmp_path)
+
+    results.write("throughput", pages, tmp_path)
+    results.write("throughput", throughput_pages(run_of((876_500, 100))), tmp_path)
 
     for page in pages:
-        assert "876,500" in page.read_text()
-        assert "987,600" not in page.read_text()
-    assert (
-        "876,500 Waypost"
-        in ElementTree.parse(tmp_path / "benchmarks/deployed.svg").getroot().itertext()
-    )
+        assert "876,500" in (tmp_path / page).read_text()
+        assert "987,600" not in (tmp_path / page).read_text()
+    assert (tmp_path / RESULTS).read_text().count("Earlier figures") == len(SECTIONS) - 1
+    assert "876,500" in "".join(ElementTree.parse(tmp_path / CHART).getroot().itertext())
+
+
+@pytest.mark.parametrize("field", Usage._fields)
+def test_soak_fails_only_if_growth_continues(field: str) -> None:
+    growing = [Usage(0, 0, 0)._replace(**{field: second // 100}) for second in range(1800)]
+
+    assert not levels_off("proxy", growing)
+    assert levels_off("proxy", growing[:900] + [growing[900]] * 900)

@@ -2,8 +2,6 @@
 
 import re
 
-import pytest
-
 from tests.support.paths import ROOT
 
 README = (ROOT / "README.md").read_text()
@@ -48,15 +46,12 @@ def test_production_commands_match_the_tested_guides() -> None:
 
 
 def test_figures_match_the_benchmark_results() -> None:
-    results = (ROOT / "benchmarks/RESULTS.md").read_text()
-    rows = re.findall(r"^\| \w+ over HTTPS \| 3 \| ([\d,]+)/s \|(.*)", results, re.MULTILINE)
-    rates = [f"{round(int(rate.replace(',', '')), -2):,}" for rate, _ in rows]
-    # The columns of etcd come first, and the README quotes the last of them.
-    etcds = re.findall(r"\| (etcd [\d.]+) ", results.partition("\n| --- ")[0])
-    ratios = [float(re.findall(r"\(([\d.]+) ", others)[len(etcds) - 1]) for _, others in rows]
-    quoted = re.search(r"rates are (\S+), (\S+) and (\S+) times .*? (etcd \S+) in the same", PROSE)
+    marked, number = (
+        re.compile(r"(?s)results throughput\. -->(.*?)<!--"),
+        re.compile(r"\d+(?:[.,]\d+)*"),
+    )
+    (english,) = marked.findall(README)
+    (chinese,) = marked.findall((ROOT / "README.zh.md").read_text())
 
-    assert "{} registrations, {} renewals or {} lookups".format(*rates) in PROSE
-    assert quoted
-    assert quoted[4] == etcds[-1]
-    assert [float(each) for each in quoted.groups()[:3]] == pytest.approx(ratios, abs=0.06)
+    assert english in (ROOT / "benchmarks/RESULTS.md").read_text()
+    assert sorted(number.findall(chinese)) == sorted(number.findall(english))

@@ -1,11 +1,13 @@
 """Measure several sides in alternating rounds, and print their medians as a Markdown table."""
 
 import statistics
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 OURS = "Waypost"
 Figures = dict[str, float]
 """The costs of one side in one round, by the title of their row."""
+Targets = dict[str, tuple[str, float]]
+"""For a row, another side and the highest acceptable ratio to it."""
 
 
 def alternate(sides: Mapping[str, Callable[[], Figures]], count: int) -> dict[str, list[Figures]]:
@@ -21,34 +23,45 @@ def alternate(sides: Mapping[str, Callable[[], Figures]], count: int) -> dict[st
     return results
 
 
-def print_table(results: dict[str, list[Figures]], targets: dict[str, tuple[str, float]]) -> bool:
-    """Print the medians, and return whether all targets are met.
+def print_table(results: dict[str, list[Figures]], targets: Targets) -> bool:
+    """Print the medians, and return whether all targets are met."""
+    text, is_met = format_comparison(results, targets)
+    print(f"\n{text}")
+    return is_met
 
-    Args:
-        results: The figures of each side in each round.
-        targets: For a row, another side and the highest acceptable ratio to it.
-    """
+
+def format_comparison(results: dict[str, list[Figures]], targets: Targets) -> tuple[str, bool]:
+    """Return a table of each side's rounds, and whether all targets are met."""
     lines = [["", *results, "Target"], ["---", *["---:"] * len(results), "---"]]
     is_met = True
     for title in results[OURS][0]:
         cells, verdict = [title], ""
         for side, rounds in results.items():
             values = [figures[title] for figures in rounds if title in figures]
-            cells.append(format_number(statistics.median(values)) if values else "")
+            cells.append(format_median(values) if values else "")
             if side == OURS or not values or min(values) <= 0:
                 continue
             pairs = zip(results[OURS], values, strict=True)
-            ratio = statistics.median(ours[title] / value for ours, value in pairs)
-            cells[-1] += f" ({ratio:.2f} \N{MULTIPLICATION SIGN})"
+            ratios = [ours[title] / value for ours, value in pairs]
+            ratio = statistics.median(ratios)
+            cells[-1] += f"<br>ratio {format_median(ratios, '{:.2f}'.format)}"
             if title in targets and targets[title][0] == side:
                 limit = targets[title][1]
                 is_met &= ratio <= limit
                 verdict = f"≤ {limit:g} \N{MULTIPLICATION SIGN} {side}: "
                 verdict += f"{ratio:.2f}, met" if ratio <= limit else f"**{ratio:.2f}, missed**"
         lines.append([*cells, verdict])
-    print("", *(f"| {' | '.join(cells[: None if targets else -1])} |" for cells in lines), sep="\n")
-    return is_met
+    return markdown(cells[: None if targets else -1] for cells in lines), is_met
+
+
+def markdown(lines: Iterable[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
 def format_number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+
+
+def format_median(values: list[float], show: Callable[[float], str] = format_number) -> str:
+    """Return the median of some rounds, followed by their range."""
+    return f"{show(statistics.median(values))} ({show(min(values))} to {show(max(values))})"
