@@ -294,7 +294,11 @@ def consul(program: str) -> Iterator[Server]:
             "acl": {"enabled": True, "default_policy": "deny"}
             | {"tokens": {"master": token, "agent": token}},
             "performance": {"raft_multiplier": 1},
-            "limits": {"http_max_conns_per_client": 4 * CONNECTIONS},
+            # On a busy machine, 100 handshakes can exceed the default timeout of 5 s.
+            "limits": {
+                "http_max_conns_per_client": 4 * CONNECTIONS,
+                "https_handshake_timeout": "1m",
+            },
             "disable_update_check": True,
         }
         (processes.directory / "consul.json").write_text(json.dumps(config))
