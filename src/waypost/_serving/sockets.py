@@ -129,13 +129,12 @@ def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
     return [row for row in _rows(tables, proc) if int(row[_LOCAL].rpartition(":")[2], 16) == port]
 
 
-def _rows(tables: tuple[str, ...], proc: Path) -> list[list[str]]:
-    found: list[list[str]] = []
+def _rows(tables: tuple[str, ...], proc: Path) -> Iterator[list[str]]:
+    """Yield one row at a time, because the tables list all sockets of the machine."""
     for table in tables:
-        with contextlib.suppress(OSError):
-            lines = (proc / "net" / table).read_text("ascii").splitlines()[1:]
-            found += [line.split() for line in lines]
-    return found
+        with contextlib.suppress(OSError), (proc / "net" / table).open(encoding="ascii") as lines:
+            next(lines, None)  # Skip the header.
+            yield from map(str.split, lines)
 
 
 def _open_files(process: Path) -> Iterator[str]:
