@@ -137,7 +137,9 @@ async def _churn(
             for name, process in watched.items():
                 if process.status() == psutil.STATUS_ZOMBIE:
                     raise RuntimeError(f"The {name} has exited. See its output above.")
-                mib = process.memory_info().rss / 2**20
+                # Omit mapped files. The kernel evicts them at any time, which would hide a leak.
+                memory = process.memory_info()
+                mib = (memory.rss - memory.shared) / 2**20
                 samples[name].append(Usage(mib, process.num_threads(), process.num_fds()))
             if number % 60 == 0:
                 latest = ("{} {:.1f}/{}/{}".format(k, *v[-1]) for k, v in samples.items())
