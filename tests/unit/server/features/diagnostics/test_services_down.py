@@ -84,7 +84,8 @@ async def test_deregistration_retires_an_expired_service(server: LocalServer) ->
     await server.registry.write([Deregister("web", "another")])
     await expect(server, CRASHED)
     await server.registry.write([Deregister("web", "silent")])
-    await expect(server)
+    # No instance has changed, so only the next survey notices this.
+    await wait_until(lambda: not server.node.problems.of_service("web", with_private=False))
 
 
 async def test_expiry_of_a_drained_instance_is_a_clean_stop(server: LocalServer) -> None:
