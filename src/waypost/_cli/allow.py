@@ -331,8 +331,12 @@ def _combined(grants: Grants, more: Grants) -> Grants:
 async def _add(server: str, name: str, more: Grants) -> int:
     known = (await request_access(server, AccessRequest("list", name))).identities
     if not known:
-        raise Rejected(f"The identity {name!r} does not exist. To create it, omit --add.")
-    request = AccessRequest("allow", name, _combined(known[0].grants, more), replaces=True)
+        raise Rejected(
+            f"The identity {name!r} does not exist. To create it, omit --add and list all of its "
+            "permissions."
+        )
+    before = known[0].grants
+    request = AccessRequest("allow", name, _combined(before, more), replaces=True, previous=before)
     state = await request_access(server, request)
     output.print_event(
         f"Identity {name} may {grants_text(state.identities[0].grants)}. Its tokens are unchanged.",

@@ -144,6 +144,8 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     rule: TrustRule | None = None
     """The rule that the ``trust`` operation adds."""
+    previous: Grants | None = None
+    """The grants that the identity must still have for ``allow`` to change it, or None."""
 
     __repr__ = repr_without("secret")
 

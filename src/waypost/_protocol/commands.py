@@ -453,6 +453,8 @@ class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
     If it is 0, a new token never expires, and the existing tokens keep their expiry.
     """
     replaces: bool = False
+    previous: Grants | None = None
+    """If set, the command is rejected unless an existing identity still has these grants."""
 
 
 class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):

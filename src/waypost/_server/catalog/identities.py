@@ -95,6 +95,10 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     has_lifetime = before is None or lifetime_ms == before.lifetime_ms
     if before is not None and before.grants == command.grants and is_known and has_lifetime:
         return 0
+    if before is not None and command.previous not in (None, before.grants):
+        return Refused(
+            Rejected.code, f"The grants of {name!r} have changed in the meantime. Try again."
+        )
     if before is not None and not command.replaces:
         what = "a different expiry" if is_known else "a different token"
         what = what if before.grants == command.grants else "different grants"

@@ -151,3 +151,15 @@ def test_repeated_identity_changes_nothing() -> None:
     assert feed.catalog.identities.by_name["orders"] == before
     other = PutIdentity("orders", Grants(register=("pay",)), ORDERS.sha256)
     assert code(feed.apply(act_for(feed, "ann"), other)[0]) == "rejected"
+
+
+def test_grants_are_not_added_to_an_identity_that_has_changed() -> None:
+    feed, read = Feed(), Grants(resolve=("a",))
+    feed.one(PutIdentity("web", read, b"web"))
+    first, second = (
+        PutIdentity("web", Grants(resolve=("a", name)), b"", replaces=True, previous=read)
+        for name in "bc"
+    )
+
+    assert feed.one(first) == 1
+    assert isinstance(feed.apply(second)[0], Refused)

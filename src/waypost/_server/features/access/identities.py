@@ -299,4 +299,6 @@ def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
     if request.name in WITHOUT_TOKEN and request.ms:
         raise Invalid("An identity without a token cannot expire. Omit the lifetime.", field="ms")
     grants = validate_identity(request.name, request.grants)
-    return PutIdentity(request.name, grants, request.sha256, request.ms, request.replaces)
+    return PutIdentity(
+        request.name, grants, request.sha256, request.ms, request.replaces, request.previous
+    )
