@@ -60,7 +60,7 @@ def test_denied_lookup_names_the_command_that_grants_it(
     assert cli.run("secure", "--enforce", server=admin).code == 0
     before = cli.run("whoami", server=web).json["grants"]
 
-    problem, fix, _ = cli.spawn(command, "/pay", server=web).err.split('"')
+    problem, fix, _ = cli.spawn(command, "/pay", server=web).err.rsplit("'", 2)
 
     assert "lacks permission to resolve 'pay'" in problem
     assert cli.run(*shlex.split(fix)[1:], server=admin).code == 0
@@ -68,6 +68,7 @@ def test_denied_lookup_names_the_command_that_grants_it(
     after = cli.run("whoami", server=web).json["grants"]
     assert set(after.pop("resolve")) > set(before.pop("resolve"))
     assert after == before
+    assert "--resolve" not in cli.run("resolve", "/other*", server=web).err
 
 
 def test_redirected_allow_warns_that_it_prints_no_new_token(cli: Cli, admin: str) -> None:

@@ -244,7 +244,7 @@ def test_running_callers_reach_a_service_after_it_is_granted(tmp_path: Path) -> 
 
     output = _run([SECURED_NODE, stock, DENIED_CALLER, grant, "\nwait $!"], tmp_path)
 
-    assert "waypost allow orders --add --calls" in output
+    assert "waypost allow orders --add --resolve" in output
     assert output.count("green tea") == 2
 
 

@@ -6,7 +6,6 @@ that it affects, the grant must cover all of them.
 """
 
 import re
-import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
@@ -173,43 +172,32 @@ def may_inspect(identity: Identity, service: ServiceName) -> bool:
     return identity.grants.viewer or may_operate(identity, service)
 
 
-def denied(identity: Identity, what: str) -> OperationDenied:
-    """Build the error for a forbidden operation. ``what`` is a verb phrase, such as "drain 'a'"."""
+def denied(identity: Identity, what: str, option: str = "") -> OperationDenied:
+    """Build the error for a forbidden operation.
+
+    ``what`` is a verb phrase, such as "drain 'a'". ``option`` is the option that would grant it.
+    """
     if identity.name in WITHOUT_TOKEN:
         return OperationDenied(what, f"The registry requires a token to {what}. {NEEDS_TOKEN}")
     if rule := rule_name_of(identity.name):
-        return OperationDenied(
-            what,
-            f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it in "
-            f"the trust rule {rule!r}.",
-        )
-    return OperationDenied(
-        what,
-        f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it with "
-        f"'waypost allow {identity.name} --add' and the option for that permission.",
-    )
+        fix = f"in the trust rule {rule!r}" + (option and f", with {option}")
+    elif option:
+        fix = f"with 'waypost allow {identity.name} --add {option}'"
+    else:
+        fix = f"with 'waypost allow {identity.name} --add' and the option for that permission"
+    problem = f"The identity {identity.name!r} lacks permission to {what}."
+    return OperationDenied(what, f"{problem} An admin can grant it {fix}.")
 
 
 def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
     """Build the error for a forbidden lookup or watch. An empty name means all services."""
     what = f"resolve {service!r}" if service else "resolve all services"
-    if identity.name in WITHOUT_TOKEN:
+    name = split_lane(service)[0]
+    # The client chooses the name, which must not become a wildcard or code in an admin's shell.
+    if not re.fullmatch(r"\w[\w./-]*", name):
         return denied(identity, what)
-    grants, pattern = identity.grants, split_lane(service)[0] or EVERYTHING
-    if grants.namespace and "/" not in pattern:
-        pattern = f"/{pattern}"
-    if rule := rule_name_of(identity.name):
-        fix = (
-            f"by adding --resolve {shlex.quote(pattern)} to the 'waypost trust add' command of the "
-            f"trust rule {rule!r}, and rerunning it with --replace."
-        )
-    else:
-        command = shlex.join(["waypost", "allow", identity.name, "--add", "--calls", pattern])
-        fix = f'with "{command}".'
-    return OperationDenied(
-        what,
-        f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it {fix}",
-    )
+    is_outside = identity.grants.namespace and "/" not in name
+    return denied(identity, what, f"--resolve /{name}" if is_outside else f"--resolve {name}")
 
 
 def denied_command(identity: Identity, command: Command) -> OperationDenied:

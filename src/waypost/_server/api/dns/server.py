@@ -117,13 +117,13 @@ class DnsServer:
             self._registry.node.observers.consumers.note_lookup(services[0], DNS)
 
     def _log_refusal(self, services: list[str]) -> None:
-        # A name with many labels has many meanings, and two of them cover "TAG.SERVICE".
-        names = " or ".join(map(repr, services[:2]))
-        if self._refusals.admit(DNS, time.monotonic(), names):
+        # Anyone can send queries, and invented names must not use up the log's limit.
+        name = next(filter(self._registry.node.catalog.service, services), None)
+        if name and self._refusals.admit(DNS, time.monotonic(), name):
             log.info(
-                "Refused a DNS query for %s, which the identity 'dns' may not resolve. To serve "
-                "the name, add it to that identity's --resolve grants with 'waypost allow'.",
-                names,
+                "Refused a DNS query for %r. If every DNS client may know this service, run "
+                "'waypost allow dns --add --resolve NAME'.",
+                name,
             )
 
     async def start(self) -> tuple[str, int]:

@@ -17,11 +17,13 @@ async def code(dns: DnsClient, name: str) -> str:
 async def test_node_logs_the_first_refused_names(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "waypost.api.dns")
     async with running_dns() as dns:
+        for name in "abcdefg":
+            await dns.server.register(f"staging/{name}", "1")
         await enforce(dns.server, {})
-        for name in "aabcdefg":
+        for name in "xaabcdefg":
             assert await code(dns, f"{name}.service.staging.ns.consul") == "REFUSED"
 
-    lines = [each for each in caplog.messages if "'dns' may not resolve" in each]
+    lines = [each for each in caplog.messages if "Refused a DNS query" in each]
     assert [each.split("'")[1] for each in lines] == [f"staging/{name}" for name in "abcde"]
 
 
