@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._protocol.statuses import CANCELED, CONNECT, FAILURES, TIMEOUT, UNKNOWN
+from waypost._protocol.statuses import CANCELED, CONNECT, FAILURES, RESET, TIMEOUT, UNKNOWN
 from waypost._protocol.traffic import (
     BUCKETS,
     OVERDUE_S,
@@ -265,7 +265,8 @@ class InstanceCalls:
                 side.instances[row.id] = _Attempts(reporter.identity)
             if (attempts := side.instances.get(row.id)) is not None:
                 machine = reporter.machine if is_caller else ""
-                if reporter.source == "tcp" and counts.requests and not counts.errors:
+                is_connected = reporter.source == "tcp" and counts.requests and not counts.errors
+                if is_connected and attempts.status in (CONNECT, RESET, CANCELED):
                     attempts.periods.clear()  # After a repair, a pool may connect only once.
                 # An overdue attempt may also be among the errors.
                 attempts.add(counts, max(counts.errors, hung), machine, now_s)
