@@ -289,6 +289,7 @@ async def test_stop_responds_to_all_blocked_queries(monkeypatch: pytest.MonkeyPa
             assert (await each).status_code == 200
 
 
+@pytest.mark.virtual_time  # On a busy machine, the query can end before the drain counts it.
 async def test_drain_waits_for_blocked_queries(server: LocalServer) -> None:
     await server.register("web", "w-1")
     task = await begin(server, WEB)
