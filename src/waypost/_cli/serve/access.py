@@ -102,7 +102,7 @@ async def access_hints(server: Server, data_dir: str) -> str:
     else:
         way = "" if native.endswith(f":{NATIVE_PORT}") else where
     lines = [
-        "Clients need a token. For a service orders that calls prices, run on this machine:",
+        "Clients need a token. If your service 'orders' calls 'prices', run on this machine:",
         f"  waypost allow orders --calls prices{way}",
     ]
     if invites := await _invites(node):

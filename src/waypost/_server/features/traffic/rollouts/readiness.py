@@ -62,8 +62,8 @@ def _explained(
         why = f"{why} Rollout of {rollout.version}: {result}. {rollout.why}".strip()
     elif is_automatic and state == "ready":
         warning = (
-            "This deploy was not measured. An instance has no canary if it has no version or an "
-            "accepted one, or if it starts alone or under a split."
+            "This deploy had no canary, so it was not measured. Only a new version that starts "
+            "beside another one, and without a split, is a canary."
         )
     if state == "canary":
         why += f" For an urgent fix, run 'waypost rollout promote {command_argument(service)}'."
