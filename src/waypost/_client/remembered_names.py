@@ -2,10 +2,11 @@
 
 All environments share the files of ``service_cache``, which are stored under full names. One more
 file per registry has the default namespace of each credential. It is written before any service,
-but only once namespaces or site names are in use. If the file is missing, no credential is
-therefore known to have a namespace, and a new token can use the cache.
+even if no namespace exists yet, so that the first one does not make earlier credentials unknown.
+While the registry has no namespaces, a new token can use the cache too.
 """
 
+import os
 from base64 import urlsafe_b64decode
 from hashlib import blake2b
 from pathlib import Path
@@ -38,7 +39,6 @@ class RememberedNames:
         self._path = path
         self._latest: _Content | None = None
         self._written: _Content | None = None
-        self._exists = False
         self.only_site = DEFAULT_SITE
         """The name of the local site, or "" if it has linked sites."""
 
@@ -47,7 +47,7 @@ class RememberedNames:
         content = self._read()
         if content is None:
             return ""
-        self._exists, self.only_site = True, content.only_site
+        self.only_site = content.only_site
         if not content.has_namespaces:
             return ""
         return content.by_credential.get(_credential_key(registry))
@@ -55,8 +55,7 @@ class RememberedNames:
     def remember(self, registry: ConnectionString | None, welcome: Welcome) -> None:
         """Store the facts of a handshake for the next ``write``."""
         self.only_site = "" if welcome.sites else welcome.site
-        self._exists |= welcome.has_namespaces or self.only_site != DEFAULT_SITE
-        if self._path is not None and self._exists:
+        if self._path is not None:
             key = _credential_key(registry)
             own = {key: welcome.namespace} if key else {}
             self._latest = _Content(welcome.has_namespaces, own, self.only_site)
@@ -71,10 +70,15 @@ class RememberedNames:
         if self._path is None or latest is None:
             return
         if latest is self._written and self._path.exists():
+            os.utime(self._path)  # The cache must not prune this file before the services' files.
             return
         before = self._read()
-        known = before.by_credential.items() if before and latest.has_namespaces else ()
-        entries = [each for each in known if each[0] not in latest.by_credential]
+        known = before.by_credential if before else {}
+        entries = [
+            (key, namespace)
+            for key, namespace in known.items()
+            if key not in latest.by_credential and (latest.has_namespaces or not namespace)
+        ]
         entries += latest.by_credential.items()
         content = _Content(
             latest.has_namespaces, dict(entries[-CREDENTIALS_MAX:]), latest.only_site

@@ -425,7 +425,7 @@ class ServiceCache:
                 self.names.write()
                 for known in entries:
                     self._write_one(known)
-            for suffix in _SUFFIXES:
+            for suffix in *_SUFFIXES, ".names":
                 self._prune(suffix)
         except OSError as error:
             self._complain(f"Cannot write the service cache to {self._directory}: {error}")

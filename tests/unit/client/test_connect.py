@@ -73,6 +73,6 @@ def test_cache_dir_selects_or_disables_the_disk_cache(
             registry.register(f"c{number}", port=1)
             registry.service(f"c{number}").pick()
 
-    assert len(list((tmp_path / "xdg" / "waypost").iterdir())) == 1
-    assert len(list((tmp_path / "mine").iterdir())) == 1
+    assert len(list((tmp_path / "xdg" / "waypost").glob("*.msgpack"))) == 1
+    assert len(list((tmp_path / "mine").glob("*.msgpack"))) == 1
     assert {path.name for path in tmp_path.iterdir()} == {"xdg", "mine"}
