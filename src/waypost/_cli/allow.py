@@ -8,6 +8,7 @@ import functools
 import secrets
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -39,7 +40,7 @@ from waypost._protocol.identities import (
     token_of,
     validate_identity_name,
 )
-from waypost.errors import Rejected
+from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
 _MODES: Final = {
     "open": "open (any client can read and change everything)",
@@ -271,7 +272,7 @@ def rotate(
     request = AccessRequest(
         "rotate", name, sha256=sha256_of(token), ms=round(old * 1000), anyway=anyway
     )
-    work = _rotate(server, request, token, _Delivery(file, token_only))
+    work = _rotate(server, request, token, _Delivery(file, token_only), is_new=token_file is None)
     return run(work, f"rotate the token of {name}", server)
 
 
@@ -391,12 +392,30 @@ async def _allow(
     return exits.OK
 
 
-async def _rotate(server: str, request: AccessRequest, token: str, delivery: _Delivery) -> int:
-    state = await request_access(server, request)
+async def _rotate(
+    server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_new: bool
+) -> int:
+    try:
+        state = await request_access(server, request)
+    except (Unavailable, Unauthenticated):
+        # Ending an admin's own token closes the connection, and the new token must not be lost.
+        if not is_new or (confirmed := await _state_with(token, server, request.name)) is None:
+            raise
+        state = confirmed
     _deliver_token(request.name, token, server, state, delivery)
     if state.warning:
         warn(state.warning)
     return exits.OK
+
+
+async def _state_with(token: str, server: str, name: str) -> AccessState | None:
+    """Read an identity with another token. Return None if that token does not work."""
+    registry = parse_connection_string(server)
+    with suppress(WaypostError):
+        other = connection_text(token, registry.addresses, registry.fingerprint, "")
+        state = await request_access(other, AccessRequest("list", name))
+        return state if state.mode == "enforced" else None  # Other modes need no valid token.
+    return None
 
 
 async def _revoke(server: str, name: str, *, confirm: bool) -> int:

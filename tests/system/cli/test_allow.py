@@ -325,3 +325,13 @@ def test_viewer_reads_the_audit_log(cli: Cli, admin: str) -> None:
     assert cli.run("revoke", "ann", server=viewer).code == 4
     # The request passes the permission check, but this node has no files to read.
     assert "has no audit log" in cli.run("audit", server=viewer).err
+
+
+def test_admin_can_end_its_own_token(cli: Cli, admin: str) -> None:
+    old = cli.run("allow", "leaked", "--admin", "--json", server=admin).json["waypost"]
+    assert cli.run("secure", "--enforce", server=admin).code == 0
+
+    rotated = cli.run("rotate", "leaked", "--old", "0s", "--anyway", "--json", server=old)
+
+    assert cli.run("list", "identities", server=rotated.json["waypost"]).code == 0
+    assert cli.run("rotate", "leaked", server=old).code != 0
