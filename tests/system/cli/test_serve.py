@@ -517,3 +517,9 @@ def test_new_nodes_with_different_secrets_name_the_cause(cli: Cli, tmp_path: Pat
 
     with cli.start(*serve("a")), cli.start(*serve("b")) as second:
         second.wait_for_stderr("different cluster secret")
+
+
+def test_misspelled_variable_gets_a_warning(cli: Cli) -> None:
+    cli.env["WAYPOST_SERVE_DATA_DRI"] = "data"
+
+    assert "WAYPOST_SERVE_DATA_DIR" in cli.spawn("serve", "--port", "invalid").err

@@ -13,8 +13,10 @@ from typing import Any, Final
 
 import click
 
+from waypost._cli.terminal import warn
 from waypost.errors import did_you_mean
 
+_PREFIX: Final = "WAYPOST_SERVE_"
 FILE: Final = Path("waypost.toml")
 _DECLARATIONS: Final = ("services", "namespaces", "identities", "trust")
 
@@ -31,7 +33,7 @@ def configurable(command: click.Command) -> click.Command:
     )
     command.params.insert(0, config)
     for option in command.params:
-        option.envvar = [f"WAYPOST_SERVE_{_name(option).upper().replace('-', '_')}"]
+        option.envvar = [_variable(option)]
     return command
 
 
@@ -39,7 +41,20 @@ def _name(option: click.Parameter) -> str:
     return option.opts[-1].removeprefix("--")
 
 
+def _variable(option: click.Parameter) -> str:
+    return _PREFIX + _name(option).upper().replace("-", "_")
+
+
+def _warn_of_unknown_variables(command: click.Command) -> None:
+    # This is no error, because a platform may set such a variable, or a newer release may know it.
+    known = list(map(_variable, command.params))
+    for name in os.environ:
+        if name.startswith(_PREFIX) and name not in known:
+            warn(f"Ignoring the unknown variable {name}.{did_you_mean(name, known)}")
+
+
 def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None:
+    _warn_of_unknown_variables(context.command)
     if path is None:
         if not os.access(FILE, os.R_OK):
             return
