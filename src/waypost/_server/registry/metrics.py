@@ -41,7 +41,9 @@ GROUPS: Final = {
         ),
         Definition("waypost_writable", "gauge", "1 if this node accepts writes, otherwise 0."),
         Definition(
-            "waypost_has_disk_space", "gauge", "0 if the disk is full or failing, otherwise 1."
+            "waypost_has_disk_space",
+            "gauge",
+            "0 if the log cannot be written because the disk is full or failing, otherwise 1.",
         ),
         Definition(
             "waypost_build_info",
