@@ -1,8 +1,8 @@
 """Check that hosted programs and the proxy level off: ``python -m benchmarks.soak.hosted``.
 
 A server and a consumer run under 'waypost run', beside 'waypost proxy' and a secured node. They
-call two services over HTTP and TCP. Every second, an instance with a new id, port and version
-replaces the oldest one. The run passes if the calls succeed, and if the memory, threads and
+call two services over HTTP and TCP. Instances with new ids, ports and versions keep replacing
+the oldest ones. The run passes if the calls succeed, and if the memory, threads and
 descriptors of no process grow during the second half. It requires Linux.
 """
 
@@ -27,8 +27,13 @@ from benchmarks.servers import PYTHON
 from waypost._cli.demo.ports import free_ports
 
 REPLICAS = 3
+CHANGES_PER_S = 4
+"""The rate of new instances, which fills the bounded caches of addresses in the first half.
+
+The largest is uvloop's, with 2,048 entries. Until it is full, it looks like a leak.
+"""
 CRASH_EVERY = 5
-"""One in this many instances closes its port a second before it is deregistered."""
+"""One in this many instances closes its port one change before it is deregistered."""
 FAILED_SHARE_MAX = 0.01
 """The share of each URL's calls that may fail, because a crash ends the calls in flight."""
 
@@ -40,7 +45,7 @@ class Usage(NamedTuple):
 
 
 GROWTH_MAX = Usage(mib=0.5, threads=1.5, descriptors=5)
-"""The growth that counts as flat. In 30 minutes, a leak of 600 bytes per instance exceeds it."""
+"""The growth that counts as flat. In 30 minutes, a leak of 150 bytes per instance exceeds it."""
 
 
 def main() -> int:
@@ -120,12 +125,12 @@ def _kill_children(parent: psutil.Process) -> None:
 async def _churn(
     address: str, watched: dict[str, psutil.Process], minutes: float
 ) -> dict[str, list[Usage]]:
-    """Replace an instance and sample all processes once a second."""
+    """Replace an instance and sample all processes in each step."""
     samples = {name: list[Usage]() for name in watched}
     running = deque[tuple[web.ServerRunner, list[waypost.Registration]]]()
-    began_s = time.monotonic()
+    began_s, per_minute = time.monotonic(), 60 * CHANGES_PER_S
     async with waypost.connect(address, cache_dir=None) as registry:
-        for number in range(round(minutes * 60) + 1):
+        for number in range(round(minutes * per_minute) + 1):
             running.append(await _serve(registry, number))
             if len(running) > REPLICAS:
                 runner, registrations = running.popleft()
@@ -141,12 +146,14 @@ async def _churn(
                 memory = process.memory_info()
                 mib = (memory.rss - memory.shared) / 2**20
                 samples[name].append(Usage(mib, process.num_threads(), process.num_fds()))
-            if number % 60 == 0:
+            if number % per_minute == 0:
                 latest = ("{} {:.1f}/{}/{}".format(k, *v[-1]) for k, v in samples.items())
                 cpu_s = sum(sum(each.cpu_times()[:2]) for each in watched.values())
-                head = f"{number // 60:2} min, {cpu_s:.0f} s of CPU, MiB/threads/descriptors:"
+                head = (
+                    f"{number // per_minute:2} min, {cpu_s:.0f} s of CPU, MiB/threads/descriptors:"
+                )
                 print(head, ", ".join(latest), flush=True)
-            await asyncio.sleep(began_s + number + 1 - time.monotonic())
+            await asyncio.sleep(began_s + (number + 1) / CHANGES_PER_S - time.monotonic())
     return samples
 
 

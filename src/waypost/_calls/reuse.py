@@ -109,7 +109,7 @@ class Reuse:
         self._is_trusted = True
 
 
-@lru_cache(4_096)  # The size bounds memory use. An evicted address is only watched again.
+@lru_cache(1_024)  # Several working sets fit. An evicted address is only watched again.
 def reuse_of(host: str, port: int) -> Reuse:  # noqa: ARG001
     """Return the observations about an address, which all clients in the process share."""
     return Reuse()

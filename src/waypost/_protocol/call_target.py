@@ -32,7 +32,7 @@ probes, so that it does not give them the permissions of a local client.
 MISDIRECTED: Final = 421
 
 
-@lru_cache(4_096)  # Every call needs a target. The size bounds memory use.
+@lru_cache(1_024)  # Every call needs a target. Several working sets fit.
 def target_of(service: str, host: str, port: int) -> str:
     """Return the target of a call to a service at an address."""
     return f"{quote(service)}@{quote(join_host_port(host, port), ':[]')}"
