@@ -137,6 +137,7 @@ def _run(steps: list[str], directory: Path) -> str:
     env = os.environ | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "TMPDIR": str(directory),
+        "XDG_CACHE_HOME": str(directory),  # The registries of all pages have the same address.
     }
     with (
         private_loopback(),  # The pages use fixed ports.

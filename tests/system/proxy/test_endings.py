@@ -120,5 +120,6 @@ def test_tls_response_reaches_a_slow_caller(
 def test_caller_that_waits_for_a_greeting_causes_a_hint(
     service: Service, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("WARNING", "waypost")  # An earlier test in this process may have raised it.
     service.call(b"")
     poll_until(lambda: "tcp://" in caplog.text, "the log has the hint")

@@ -155,13 +155,14 @@ async def test_staging_from_the_guide_changes_nothing_in_production(node: Node) 
     lists = "/v1/catalog/services", "/v1/catalog/nodes", "/prometheus/sd", "/v1/kv/?recurse"
 
     async def deploy(name: str, address: str) -> None:
-        body = {"Node": f"m{name}", "Address": address, "Service": {"Service": "web", "Port": 1}}
+        service = {"Service": "ratings", "Port": 1}
+        body = {"Node": f"m{name}", "Address": address, "Service": service}
         await node.send(name, "PUT /v1/catalog/register", json=body)
         await node.send(name, f"POST {CONFIG}&content={address}")
 
     async def production() -> list[object]:
         seen: list[object] = []
-        for name in "web.service", "web.service.staging.ns", "mstaging.node":
+        for name in "ratings.service", "ratings.service.staging.ns", "mstaging.node":
             query = dns.message.make_query(f"{name}.consul", "A")
             reply = await dns.asyncquery.udp(query, host, port=port, timeout=TIMEOUT_S)
             seen.append([str(each[0]) for each in reply.answer])
@@ -172,7 +173,7 @@ async def test_staging_from_the_guide_changes_nothing_in_production(node: Node) 
     guide = (ROOT / "docs/how-to/environments.md").read_text()
     (text,) = re.findall(r'title="access.toml"\n(.*?)```', guide, re.DOTALL)
     for name, grants in tomllib.loads(text)["identities"].items():
-        node.tokens[name] = await allow(node.server, name, **grants)
+        node.tokens[name] = await allow(node.server, name, keys=["*"], **grants)
     await deploy("staging", "127.1.0.2")
 
     assert before[0] == ["127.1.0.1"]

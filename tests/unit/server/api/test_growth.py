@@ -52,9 +52,9 @@ async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
 
     loop: Any = asyncio.get_running_loop()
     await asyncio.sleep(0)  # The timers that are due run before the request.
+    while loop._ready:  # That work can set new timers, so it must end before they are postponed.
+        await asyncio.sleep(0)
     with without_periodic_work(loop):
-        while loop._ready:
-            await asyncio.sleep(0)
         sys.setprofile(called)
         try:
             await asyncio.to_thread(operation)
