@@ -58,7 +58,7 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of milliseconds since this member last communicated with the responding node.
 
     The value is 0 if this member is the responding node, and -1 if the two nodes have never
-    communicated. On the etcd engine, it is -2 if only the member can connect to the other node.
+    communicated. It is -2 if only the member can connect to the other node.
     """
     admitted_by: str = ""
     """The credential with which the node joined, either ``secret`` or ``invite``.

@@ -484,9 +484,9 @@ class Membership:
             # At least 1, because 0 identifies the responding node.
             elapsed_ms = max(1, (self._clock() - last_contact_ns) // 1_000_000)
             last_contact_ms = elapsed_ms if last_contact_ns else -1
-            # In etcd, a member keeps up with the log even if no other node can connect to it.
+            # A member that has moved, or is behind a firewall, is heard but gets no messages.
             is_one_way = self._peers.hello_of(nid) is not None and not self._peers.is_up(nid)
-            if is_one_way and votes and status.epoch.engine == ETCD:
+            if is_one_way and votes:
                 last_contact_ms = UNREACHABLE
         is_away = last_contact_ms < 0 or last_contact_ms * 1_000_000 > AWAY_NS
         role = "leader" if nid == status.leader else "follower"
