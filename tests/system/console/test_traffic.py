@@ -274,3 +274,21 @@ def test_version_without_evidence_does_not_look_passed() -> None:
         expect(page.locator(".rollout :is(.good, .passed)")).to_have_count(0)
         page.goto(url)
         expect(page.locator(".services .badge")).to_have_text("not measured")
+
+
+def test_open_dialog_cannot_promote_a_version_that_was_rejected_meanwhile() -> None:
+    with (
+        server_in_thread() as node,
+        waypost.connect(node.server.native_address, cache_dir=None) as registry,
+        chromium() as page,
+    ):
+        registry.register("orders", port=1, version="1")
+        registry.start_rollout("orders", "2")
+        page.goto(f"http://{node.server.http_address}/#/service?service=orders")
+        page.locator("main").get_by_role("button", name="Promote").click()
+
+        registry.abort_rollout("orders")
+        page.locator("dialog").get_by_role("button", name="Promote").click()
+
+        expect(page.locator("dialog")).to_contain_text("has ended")
+        assert registry.rollout("orders").state == "aborted"

@@ -223,12 +223,15 @@ function comparison({ version, new: fresh, old }) {
 
 function controls(service, { state, version, on_failure }) {
   if (!may.operate(service) || !isActive({ state })) return null;
-  const action = (name, label, effect) =>
-    button(label, () =>
-      confirm(label, `${service} ${version}`, effect, () =>
-        send("POST", pathOf(service, "rollouts"), { action: name, version }),
-      ),
-    );
+  const path = pathOf(service, "rollouts");
+  async function submit(name) {
+    // A promotion that names its version overrules a rejection, which the open dialog may have hidden.
+    const latest = await send("GET", path);
+    if (latest.version !== version || !isActive(latest))
+      throw new Error(t("This rollout has ended. Close the dialog to see its result.", "此次发布已结束。请关闭对话框查看结果。"));
+    return send("POST", path, { action: name, version });
+  }
+  const action = (name, label, effect) => button(label, () => confirm(label, `${service} ${version}`, effect, () => submit(name)));
   const resumes = t("The rollout holds its current step again.", "发布将重新保持当前步骤。");
   const pauses = [
     t("The rollout stays at its current step. ", "发布将停留在当前步骤。"),
