@@ -268,7 +268,7 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """``down`` without a usable instance, and ``degraded`` with a faulty one or too few.
 
     A service is also ``degraded`` if its calls fail. Otherwise, it is ``healthy`` if a check or a
-    reported call shows that it works, and else ``registered``. It is ``absent`` if it has no
+    reported response shows that it works, and else ``registered``. It is ``absent`` if it has no
     instances and needs none.
     """
     why: str = ""

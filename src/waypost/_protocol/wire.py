@@ -233,7 +233,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     version: int
     agent: str = ""
-    """The name of the client program, shown by ``waypost status``."""
+    """The name and release of the client library. Nodes do not use it yet."""
     client: str = ""
     """A random id that a client process uses on all of its connections.
 

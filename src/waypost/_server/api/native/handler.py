@@ -140,7 +140,6 @@ class RequestHandler:
         "_registry",
         "_tasks",
         "_watches",
-        "agent",
         "client",
         "is_handshake_done",
         "session",
@@ -175,7 +174,6 @@ class RequestHandler:
         enforced.
         """
         self.is_handshake_done = False
-        self.agent = ""
         self.client = ""
         """The client id from the HELLO frame, if any.
 
@@ -495,7 +493,6 @@ class RequestHandler:
                 f"The client id has {len(hello.client)} characters, but the limit is "
                 f"{CLIENT_CHARS_MAX}. Use a shorter random id."
             )
-        self.agent = hello.agent[:128]
         self.client = self._connection.client_info.client_id = hello.client
         self._connection.addresses = self._node.client_addresses
         welcome = wire.Welcome(
