@@ -131,7 +131,7 @@ class LiveView:
         self.calls = NO_CALL_SETTINGS
         """The service's call settings. They change in the same way as ``rule``."""
         self._next_calls = NO_CALL_SETTINGS
-        self.suspects = Suspects(self.view, self._suspects_changed)
+        self.suspects = Suspects(self.view, self._suspects_changed, self._is_current)
         self.suspects_in_use: dict[object, list[Record]] = {}
         """The suspect instances in each subscriber's pool."""
         self.watches: weakref.WeakSet[ChangeQueue] = weakref.WeakSet()
@@ -520,6 +520,9 @@ class LiveView:
         self._notify(changes)
         self.suspects.keep((each.record for each in changes if each.kind == "down"), self._as_of_ms)
 
+    def _is_current(self) -> bool:
+        return self.view.source == "follower" and self._views.has_quorum
+
     def _suspects_changed(self) -> None:
         if not self._is_forgotten:
             self._saved_at = 0.0
@@ -805,9 +808,16 @@ class LiveViews:
         self._poll_if_stale()
         self._update_can_report()
 
+    @property
+    def has_quorum(self) -> bool:
+        """Whether the client's node has a quorum, as far as the client knows."""
+        return self.node is not None and not self.node.is_stale
+
     def _update_can_report(self) -> None:
-        connection, is_current = self.connection, self.node is not None and not self.node.is_stale
-        can_report = is_current and connection is not None and connection.welcome.traffic_ms > 0
+        connection = self.connection
+        can_report = (
+            self.has_quorum and connection is not None and connection.welcome.traffic_ms > 0
+        )
         if can_report != self.can_report:
             self.can_report = can_report
             for live_view in self._by_service.values():

@@ -5,6 +5,10 @@ Its address may then pass to another program, so it stays dropped until the prov
 even if it is the last instance. The suspects in use are also tested, because a consumer that makes
 few calls would miss the time in which the address has no owner.
 
+No provider can be heard while the registry is down. If a connection to an instance that is not yet
+suspect fails in that time, the failure counts only after the provider has had time to reconnect.
+Otherwise, the first node that returns after a power failure would stop calls that already work.
+
 An instance whose check has timed out is neither tested nor dropped. Its check still watches the
 address, and the tests would fill the backlog of a busy server until connections fail.
 
@@ -17,6 +21,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from math import inf
 from random import sample
 from typing import Final
 
@@ -40,6 +45,8 @@ PROBED_MAX: Final = 16
 WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
 MARGIN_MS: Final = 1_000
 """A failure this long before a silence counts too, as a consumer can notice a crash first."""
+RECONNECT_S: Final = 10.0
+"""How long a provider may take to be heard after an outage. It is the default lease."""
 SKIP_S: Final = 30.0
 """How long a suspect is avoided after timeouts. It is not dropped, because it may only be slow."""
 LOST_S: Final = 3_600.0
@@ -54,14 +61,19 @@ Target = tuple[InstanceId, str, int]
 class Suspects:
     """The suspect instances of one view. Only the client loop may use this class."""
 
-    def __init__(self, view: View, on_change: Callable[[], None]) -> None:
-        self._view, self._on_change = view, on_change
+    def __init__(
+        self, view: View, on_change: Callable[[], None], is_current: Callable[[], bool]
+    ) -> None:
+        """``is_current`` returns whether the view follows a node that has a quorum."""
+        self._view, self._on_change, self._is_current = view, on_change, is_current
         self.dropped: dict[Target, int] = {}
         """The Unix time in milliseconds after which each dropped instance must be heard."""
         self.lost: dict[Target, Record] = {}
         self._lost_until_s = 0.0
         self._failed_ms: dict[Target, int] = {}
         """The time of the last failed connection to each instance that is not dropped."""
+        self._deferred: dict[Target, float] = {}
+        """The event loop time from which each failure during an outage counts, or infinity."""
         self._skipped: dict[Target, float] = {}
         """The event loop time until which each instance is avoided."""
         self._in_use: dict[Target, Record] = {}
@@ -74,6 +86,10 @@ class Suspects:
             return
         # The failure of a suspect must count even if this machine's clock is behind.
         self._failed_ms[target] = max(time.time_ns() // 1_000_000, _heard_ms(record))
+        if record.suspect or self._is_current():
+            self._deferred.pop(target, None)
+        else:
+            self._deferred[target] = inf
         if target in self._in_use:
             self._on_change()
 
@@ -110,6 +126,9 @@ class Suspects:
         for target, failed_ms in list(self._failed_ms.items()):
             if (record := records.get(target)) is None:
                 del self._failed_ms[target]
+                self._deferred.pop(target, None)
+            elif target in self._deferred:
+                continue
             elif _may_be_gone(record) and _heard_ms(record) <= failed_ms + MARGIN_MS:
                 self.dropped[target] = max(self._failed_ms.pop(target), _heard_ms(record))
                 name = record.instance.service
@@ -160,10 +179,21 @@ class Suspects:
         del self._tests[target]
         self._start_tests()
         now_s = asyncio.get_running_loop().time()
+        if target in self._deferred:
+            self._advance_deferral(target, now_s)
         skipped = {each: end for each, end in self._skipped.items() if now_s < end}
         lost = self.lost if now_s < self._lost_until_s else {}
         if (skipped, lost) != (self._skipped, self.lost):
             self._skipped, self.lost = skipped, lost
+            self._on_change()
+
+    def _advance_deferral(self, target: Target, now_s: float) -> None:
+        if not self._is_current():
+            self._deferred[target] = inf
+        elif self._deferred[target] == inf:
+            self._deferred[target] = now_s + RECONNECT_S
+        elif self._deferred[target] <= now_s:
+            del self._deferred[target]
             self._on_change()
 
 

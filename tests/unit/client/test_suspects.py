@@ -208,3 +208,33 @@ async def test_list_outlasts_a_blank_registry(
             await harness.publish(cluster="blank")
 
         await wait_until(lambda: not harness.orders.instances, "the instance is forgotten")
+
+
+@pytest.mark.parametrize("end", ["heard", "silent", "failure"])
+@pytest.mark.parametrize("without_quorum_s", [0, 60])
+async def test_failure_during_an_outage_counts_once_the_provider_could_reconnect(
+    harness: Harness, without_quorum_s: int, end: str
+) -> None:
+    node, orders = harness.node, harness.orders
+    node.is_silent, harness.records[:] = True, [silent()]
+    node.revision += 1
+    await wait_until(lambda: orders.source == "cache", "the registry is down")
+    await harness.fail(ConnectionRefusedError)
+
+    async with open_port():
+        node.is_silent, node.stale_ms = False, without_quorum_s * 1000
+        await wait_until(lambda: orders.records[0].suspect, "a node has returned")
+        await asyncio.sleep(without_quorum_s)
+        assert orders.instances
+
+        node.stale_ms = 0
+        node.peer.close()
+        await asyncio.sleep(HOLD_S)
+        assert orders.instances
+
+        if end == "failure":
+            await harness.fail(ConnectionRefusedError)
+        else:
+            await harness.publish(*([HEARD] if end == "heard" else harness.records))
+            await asyncio.sleep(suspects.RECONNECT_S + TESTED_S)
+        assert bool(orders.instances) == (end == "heard")
