@@ -19,6 +19,7 @@ import click
 from waypost._cli import exits
 from waypost._cli.terminal import sentence, warn
 from waypost._client.extras import require_server, server_problem
+from waypost._client.variables import misspelled
 from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
 from waypost.errors import WaypostError, did_you_mean, redacted
@@ -188,6 +189,8 @@ def commands() -> None:
     3 registry unavailable, 4 request rejected, 64 usage error.
     Run 'waypost COMMAND --help' for command-specific exit codes.
     """
+    for name, intended in misspelled(os.environ).items():
+        warn(f"Ignoring the unknown variable {name}. Did you mean {intended!r}?")
 
 
 def main(command: click.Command = commands, name: str = "waypost") -> int:

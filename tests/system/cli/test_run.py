@@ -229,12 +229,14 @@ def test_used_readiness_port_prevents_the_start(cli: Cli) -> None:
     assert "already in use" in result.err
 
 
-def test_main_process_notifies_systemd_even_without_a_registry(cli: Cli) -> None:
+@pytest.mark.parametrize("role", ["web", "--upstream=URL"])
+def test_main_process_notifies_systemd_even_without_a_registry(cli: Cli, role: str) -> None:
     command, env = (sys.executable, "-c", LATER), {"NOTIFY_SOCKET": f"@notify-{free_port()}"}
+    env["URL"] = "http://orders.waypost"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(env["NOTIFY_SOCKET"].replace("@", "\0"))
         systemd.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-        with cli.start("run", "web", "--", *command, server="127.0.0.1:1", env=env) as process:
+        with cli.start("run", role, "--", *command, server="127.0.0.1:1", env=env) as process:
             message, ((_, _, sender),), *_ = systemd.recvmsg(100, 100)
 
     assert (message, int.from_bytes(sender[:4], sys.byteorder)) == (b"READY=1", process.pid)
@@ -254,3 +256,10 @@ def test_published_port_waits_for_a_slow_program(cli: Cli) -> None:
     options = "--host", "published.invalid", "--port", "1"
     with cli.start("run", "slow", *options, "--", "sleep", "600", server="127.0.0.1:1") as process:
         process.wait_for_stderr("because it has not opened a TCP port")
+
+
+def test_misspelled_variable_gets_a_warning(cli: Cli) -> None:
+    result = cli.spawn("run", "--", "true", env={"WAYPOST_VERSON": "2"})
+
+    assert result.code == 0
+    assert "WAYPOST_VERSON. Did you mean 'WAYPOST_VERSION'?" in result.err

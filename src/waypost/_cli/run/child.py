@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Container
 from typing import Final, Protocol
 
 from waypost._cli.run.supervisor import adopt_orphans, kill_children
+from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
 from waypost._client import signals
 from waypost._serving.processes import descendants
@@ -200,6 +201,7 @@ async def follow_unregistered(start: Start) -> Program | OSError:
         return error
     signals.on_signals(signals.STOP, program.end)
     program.pass_signals_on(but=signals.STOP)
+    notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
     await program.ended
     await program.close()
     return program
