@@ -202,11 +202,11 @@ def unreachable(whys: Mapping[Address, str]) -> Unavailable:
     """Build the error for a registry that did not accept a connection at any address."""
     message = describe_failures("Could not connect to the registry", whys)
     # A failure reason that ends with a period was sent by a running server and already suggests a
-    # fix. Suggest starting a registry only if there is no such reason.
+    # fix. Add the general advice only if there is no such reason.
     if not any(why.endswith(".") for why in whys.values()):
         message = (
-            f"{message or 'The registry has not responded yet.'} Start a registry with 'waypost "
-            "serve', or pass its address as an argument or in $WAYPOST."
+            f"{message or 'The registry has not responded yet.'} Check that 'waypost serve' "
+            "is running, and that $WAYPOST or the argument has its address."
         )
     return Unavailable(message)
 

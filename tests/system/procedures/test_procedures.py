@@ -19,6 +19,7 @@ OVERVIEWS = {
     "Limits",
     "Problems of a service",
     "Read the state of a service",
+    "Upgrade the clients",
 }
 """The sections that only describe something or refer to other sections."""
 ELSEWHERE = {
