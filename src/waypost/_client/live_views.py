@@ -131,7 +131,7 @@ class LiveView:
         self.calls = NO_CALL_SETTINGS
         """The service's call settings. They change in the same way as ``rule``."""
         self._next_calls = NO_CALL_SETTINGS
-        self.suspects = Suspects(self.view, self._suspects_changed, self._is_current)
+        self.suspects = Suspects(self.view, self._suspects_changed)
         self.suspects_in_use: dict[object, list[Record]] = {}
         """The suspect instances in each subscriber's pool."""
         self.watches: weakref.WeakSet[ChangeQueue] = weakref.WeakSet()
@@ -304,6 +304,7 @@ class LiveView:
 
     def begin(self) -> None:
         """Start the watch on the current connection, unless it is already active."""
+        self._note_contact()  # This method also runs after each status of the node.
         if self._views.cache.is_static(self.service):
             # A call names its target, so the first one waits for the namespace like any other.
             if not self.is_static and self._views.namespace.is_final:
@@ -422,6 +423,7 @@ class LiveView:
             self.rule, self.lanes, self.calls = self._next_rule, self._next_lanes, self._next_calls
             self._saved_at = 0.0
         self.error = self._missing = None
+        self._note_contact()
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
         if kind != wire.CHANGES or is_rerouted or not self._postpone(reported):
@@ -481,6 +483,7 @@ class LiveView:
         """Handle a lost connection. The view keeps its instances."""
         self.watch_id, self._missing = 0, None
         self.view.lost()
+        self._note_contact()
         self._weigh({})
         if self._hold is not None:
             self._hold.cancel()
@@ -520,8 +523,9 @@ class LiveView:
         self._notify(changes)
         self.suspects.keep((each.record for each in changes if each.kind == "down"), self._as_of_ms)
 
-    def _is_current(self) -> bool:
-        return self.view.source == "follower" and self._views.has_quorum
+    def _note_contact(self) -> None:
+        is_current = self.view.source == "follower" and self._views.has_quorum
+        self.suspects.note_contact(is_current=is_current)
 
     def _suspects_changed(self) -> None:
         if not self._is_forgotten:

@@ -21,7 +21,6 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from math import inf
 from random import sample
 from typing import Final
 
@@ -61,19 +60,18 @@ Target = tuple[InstanceId, str, int]
 class Suspects:
     """The suspect instances of one view. Only the client loop may use this class."""
 
-    def __init__(
-        self, view: View, on_change: Callable[[], None], is_current: Callable[[], bool]
-    ) -> None:
-        """``is_current`` returns whether the view follows a node that has a quorum."""
-        self._view, self._on_change, self._is_current = view, on_change, is_current
+    def __init__(self, view: View, on_change: Callable[[], None]) -> None:
+        self._view, self._on_change = view, on_change
         self.dropped: dict[Target, int] = {}
         """The Unix time in milliseconds after which each dropped instance must be heard."""
         self.lost: dict[Target, Record] = {}
         self._lost_until_s = 0.0
         self._failed_ms: dict[Target, int] = {}
         """The time of the last failed connection to each instance that is not dropped."""
-        self._deferred: dict[Target, float] = {}
-        """The event loop time from which each failure during an outage counts, or infinity."""
+        self._deferred: set[Target] = set()
+        """The instances whose last failure was during an outage, and does not count yet."""
+        self._deferral_end: asyncio.TimerHandle | None = None
+        self._is_current = False
         self._skipped: dict[Target, float] = {}
         """The event loop time until which each instance is avoided."""
         self._in_use: dict[Target, Record] = {}
@@ -86,12 +84,23 @@ class Suspects:
             return
         # The failure of a suspect must count even if this machine's clock is behind.
         self._failed_ms[target] = max(time.time_ns() // 1_000_000, _heard_ms(record))
-        if record.suspect or self._is_current():
-            self._deferred.pop(target, None)
+        if record.suspect or self._is_current:
+            self._deferred.discard(target)
         else:
-            self._deferred[target] = inf
+            self._deferred.add(target)
         if target in self._in_use:
             self._on_change()
+
+    def note_contact(self, *, is_current: bool) -> None:
+        """Record whether the view follows a node that has a quorum."""
+        if is_current == self._is_current:
+            return
+        self._is_current = is_current
+        if self._deferral_end is not None:
+            self._deferral_end.cancel()
+        if is_current and self._deferred:
+            loop = asyncio.get_running_loop()
+            self._deferral_end = loop.call_later(RECONNECT_S, self._count_deferred)
 
     def skip(self, record: Record) -> None:
         """Prefer any other instance for a while, because a hung process accepts connections."""
@@ -126,7 +135,7 @@ class Suspects:
         for target, failed_ms in list(self._failed_ms.items()):
             if (record := records.get(target)) is None:
                 del self._failed_ms[target]
-                self._deferred.pop(target, None)
+                self._deferred.discard(target)
             elif target in self._deferred:
                 continue
             elif _may_be_gone(record) and _heard_ms(record) <= failed_ms + MARGIN_MS:
@@ -158,6 +167,7 @@ class Suspects:
 
     def stop(self) -> None:
         """End all connection tests."""
+        self.note_contact(is_current=False)
         self._skipped.clear()
         self.use(())
 
@@ -179,22 +189,15 @@ class Suspects:
         del self._tests[target]
         self._start_tests()
         now_s = asyncio.get_running_loop().time()
-        if target in self._deferred:
-            self._advance_deferral(target, now_s)
         skipped = {each: end for each, end in self._skipped.items() if now_s < end}
         lost = self.lost if now_s < self._lost_until_s else {}
         if (skipped, lost) != (self._skipped, self.lost):
             self._skipped, self.lost = skipped, lost
             self._on_change()
 
-    def _advance_deferral(self, target: Target, now_s: float) -> None:
-        if not self._is_current():
-            self._deferred[target] = inf
-        elif self._deferred[target] == inf:
-            self._deferred[target] = now_s + RECONNECT_S
-        elif self._deferred[target] <= now_s:
-            del self._deferred[target]
-            self._on_change()
+    def _count_deferred(self) -> None:
+        self._deferred.clear()
+        self._on_change()
 
 
 def _target(record: Record) -> Target:

@@ -210,7 +210,7 @@ async def test_list_outlasts_a_blank_registry(
         await wait_until(lambda: not harness.orders.instances, "the instance is forgotten")
 
 
-@pytest.mark.parametrize("end", ["heard", "silent", "failure"])
+@pytest.mark.parametrize("end", ["heard", "silent", "unused", "failure"])
 @pytest.mark.parametrize("without_quorum_s", [0, 60])
 async def test_failure_during_an_outage_counts_once_the_provider_could_reconnect(
     harness: Harness, without_quorum_s: int, end: str
@@ -234,7 +234,11 @@ async def test_failure_during_an_outage_counts_once_the_provider_could_reconnect
 
         if end == "failure":
             await harness.fail(ConnectionRefusedError)
+        elif end == "unused":
+            await harness.publish(suspect := harness.records[0], record("o-2"))
+            await asyncio.sleep(suspects.RECONNECT_S)
+            await harness.publish(suspect)
         else:
             await harness.publish(*([HEARD] if end == "heard" else harness.records))
-            await asyncio.sleep(suspects.RECONNECT_S + TESTED_S)
+            await asyncio.sleep(suspects.RECONNECT_S)
         assert bool(orders.instances) == (end == "heard")
