@@ -206,7 +206,7 @@ def unreachable(whys: Mapping[Address, str]) -> Unavailable:
     if not any(why.endswith(".") for why in whys.values()):
         message = (
             f"{message or 'The registry has not responded yet.'} Check that 'waypost serve' "
-            "is running, and that $WAYPOST or the argument has its address."
+            "is running, and that the address is correct. You can set it in $WAYPOST."
         )
     return Unavailable(message)
 

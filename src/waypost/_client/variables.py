@@ -30,8 +30,8 @@ _SPELL_CHECKED: Final = (
     NAMESPACE_VARIABLE,
 )
 _PREFIX: Final = "WAYPOST_"
-_SIMILARITY_MIN: Final = 0.8
-"""It admits one wrong letter in five, but not Kubernetes's variables, such as ``WAYPOST_PORT``."""
+_SIMILARITY_MIN: Final = 0.85
+"""It admits one wrong letter in seven, but not a Kubernetes name like ``WAYPOST_REDIS_PORT``."""
 
 
 def misspelled(names: Iterable[str]) -> dict[str, str]:

@@ -5,7 +5,7 @@ import re
 from tests.support.paths import ROOT
 from waypost._client.variables import misspelled
 
-FROM_KUBERNETES = "WAYPOST_PORT", "WAYPOST_SERVICE_HOST", "WAYPOST_SERVICE_PORT"
+FROM_KUBERNETES = "WAYPOST_PORT", "WAYPOST_SERVICE_HOST", "WAYPOST_REDIS_PORT"
 
 
 def test_documented_and_injected_variables_are_not_misspelled() -> None:
