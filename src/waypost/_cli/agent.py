@@ -136,9 +136,7 @@ def agent(server: str, verbose: bool, **options: Any) -> int:
     warn_if_exposed(config.registry.jwt_file or config.registry.file, config.default_token_file)
     log_to_stderr(verbose=verbose)
     raise_files_max()
-    # The modules are loaded now, so collect the garbage of requests at Python's usual rate.
-    gc.freeze()
-    gc.set_threshold(2_000)
+    gc.freeze()  # The modules are loaded now, and later collections can skip their objects.
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             runner.run(_run(config))

@@ -86,10 +86,11 @@ SERVER_COMMANDS: Final = {
     "demo": "Run a failover demo with live traffic.",
 }
 """The summaries of the commands that cannot be imported without the ``waypost[server]`` extra."""
-_GC_YOUNG: Final = 50_000
+_GC_YOUNG: Final = 2_000
 """The garbage collector's threshold for the youngest generation.
 
-The threshold is high so that importing modules rarely triggers a collection.
+It is the default of Python 3.13, and speeds up imports on older versions. With a much higher value,
+a proxy or another long-running command would accumulate garbage for hours.
 """
 _REMEDIES: Final = {
     errno.ENOENT: "Create the directory first, or use another path.",
@@ -206,12 +207,9 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
         for output in (sys.stdout, sys.stderr):
             if isinstance(output, io.TextIOWrapper):
                 output.reconfigure(encoding="utf-8", errors=output.errors)
-    # Most commands import their modules, do little work and exit, so they create almost no garbage.
-    # Avoid garbage collection during the imports and at interpreter shutdown, where it would take a
-    # fifth of the total run time.
     gc.set_threshold(_GC_YOUNG)
     code = run(command, name)
-    gc.freeze()
+    gc.freeze()  # A collection at interpreter shutdown would noticeably delay a short command.
     try:
         sys.stdout.flush()
     except OSError:

@@ -128,3 +128,24 @@ def test_bash_completes_subcommands() -> None:
     output = subprocess.check_output(["bash", "-c", script], env={"PATH": path}, text=True)
 
     assert output == "rollouts\n"
+
+
+MAKES_GARBAGE = """
+import click, gc
+from waypost._cli.main import main
+
+@click.command()
+def command():
+    for _ in range(20_000):
+        cycle = []
+        cycle.append(cycle)
+    print(gc.collect())
+
+main(command)
+"""
+
+
+def test_running_command_collects_its_garbage() -> None:
+    uncollected = int(subprocess.check_output([sys.executable, "-c", MAKES_GARBAGE]))
+
+    assert uncollected < 10_000
