@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import aiohttp
 import psutil
 from aiohttp import web
 
@@ -27,10 +28,10 @@ from benchmarks.servers import PYTHON
 from waypost._cli.demo.ports import free_ports
 
 REPLICAS = 3
-CHANGES_PER_S = 4
+CHANGES_PER_S = 6
 """The rate of new instances, which fills the bounded caches of addresses in the first half.
 
-The largest is uvloop's, with 2,048 entries. Until it is full, it looks like a leak.
+The largest is uvloop's. It looks like a leak until a proxy has connected to about 3,000 addresses.
 """
 CRASH_EVERY = 5
 """One in this many instances closes its port one change before it is deregistered."""
@@ -45,7 +46,7 @@ class Usage(NamedTuple):
 
 
 GROWTH_MAX = Usage(mib=0.5, threads=1.5, descriptors=5)
-"""The growth that counts as flat. In 30 minutes, a leak of 150 bytes per instance exceeds it."""
+"""The growth that counts as flat. In 30 minutes, a leak of 100 bytes per instance exceeds it."""
 
 
 def main() -> int:
@@ -54,7 +55,8 @@ def main() -> int:
     minutes = parser.parse_args().minutes
     with servers.waypost(PYTHON, 1) as node, servers.Processes() as processes:
         watched, urls = _start(processes, node.connection_string)
-        samples = asyncio.run(_churn(node.connection_string, watched, minutes))
+        tcp_urls = [url for name, url in urls.items() if name.endswith("TCP")]
+        samples = asyncio.run(_churn(node.connection_string, watched, tcp_urls, minutes))
         calls = Counter((processes.directory / "calls").read_text().splitlines())
     passed = True
     for name, url in urls.items():
@@ -123,7 +125,7 @@ def _kill_children(parent: psutil.Process) -> None:
 
 
 async def _churn(
-    address: str, watched: dict[str, psutil.Process], minutes: float
+    address: str, watched: dict[str, psutil.Process], tcp_urls: list[str], minutes: float
 ) -> dict[str, list[Usage]]:
     """Replace an instance and sample all processes in each step."""
     samples = {name: list[Usage]() for name in watched}
@@ -139,6 +141,8 @@ async def _churn(
                 await runner.cleanup()
                 if number % CRASH_EVERY == 0:
                     await running[0][0].cleanup()
+            # The consumer reuses its connections, so its calls reach too few of the new addresses.
+            await asyncio.gather(*map(_connect, tcp_urls * 2))
             for name, process in watched.items():
                 if process.status() == psutil.STATUS_ZOMBIE:
                     raise RuntimeError(f"The {name} has exited. See its output above.")
@@ -155,6 +159,12 @@ async def _churn(
                 print(head, ", ".join(latest), flush=True)
             await asyncio.sleep(began_s + (number + 1) / CHANGES_PER_S - time.monotonic())
     return samples
+
+
+async def _connect(url: str) -> None:
+    with suppress(aiohttp.ClientError):
+        async with aiohttp.request("GET", url) as response:
+            await response.read()
 
 
 async def _serve(

@@ -14,7 +14,7 @@ import httpx
 import requests
 
 PAUSE_S = 0.04
-"""The pause between calls, with which the whole run uses about 15% of a core."""
+"""The pause between calls, which keeps the whole run below half of a core."""
 TIMEOUT_S = 10
 
 app, client = fastapi.FastAPI(), httpx.AsyncClient(timeout=TIMEOUT_S)
