@@ -25,7 +25,7 @@ from waypost._balance.least_response_time import LeastResponseTime
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import name_of, validate_policy
-from waypost._balance.refusal import why_none, why_unfit
+from waypost._balance.refusal import OUTDATED, why_none, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import NEVER, SLOW_START_NS
 from waypost._protocol.call_settings import DEFAULT_POLICY, PolicyName
@@ -132,6 +132,8 @@ class ServicePool:
         self._has_keys = False
         self._callers_instance: CallersInstance | None = None
         self._why_none = why_none(service, ())
+        self.may_be_outdated: Callable[[], bool] = lambda: False
+        """Returns whether an outage of the registry may hide instances. Only errors use it."""
 
     def set_policy(self, policy: PolicyName | PolicyFunction) -> None:
         """Set the policy, which takes effect with the next ``replace``."""
@@ -511,7 +513,9 @@ class ServicePool:
         return endpoint
 
     def _refuse(self) -> NoReturn:
-        raise NoInstance(self._why_none)
+        raise NoInstance(
+            f"{self._why_none} {OUTDATED}" if self.may_be_outdated() else self._why_none
+        )
 
 
 def _digest(key: AffinityKey | None) -> bytes | None:

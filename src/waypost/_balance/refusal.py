@@ -2,9 +2,15 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import Final
 
 from waypost.errors import with_cause
 from waypost.model import Record, ServiceName, is_drained
+
+OUTDATED: Final = (
+    "This result may be out of date, because the registry is unreachable or has no quorum. "
+    "Run 'waypost status' first."
+)
 
 
 def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0) -> str:

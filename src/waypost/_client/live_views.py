@@ -523,9 +523,16 @@ class LiveView:
         self._notify(changes)
         self.suspects.keep((each.record for each in changes if each.kind == "down"), self._as_of_ms)
 
+    @property
+    def _is_current(self) -> bool:
+        return self.view.source == "follower" and self._views.has_quorum
+
+    def may_be_outdated(self) -> bool:
+        """Return True if the view has data that an outage of the registry keeps from changing."""
+        return self.is_known and not (self._is_current or self.is_static or self.error)
+
     def _note_contact(self) -> None:
-        is_current = self.view.source == "follower" and self._views.has_quorum
-        self.suspects.note_contact(is_current=is_current)
+        self.suspects.note_contact(is_current=self._is_current)
 
     def _suspects_changed(self) -> None:
         if not self._is_forgotten:

@@ -255,6 +255,7 @@ class LiveService:
             panic=panic,
         )
         self.pool.on_ejected = self._log_ejection
+        self.pool.may_be_outdated = live_view.may_be_outdated
         live_view.on_weights.append(self._weigh)
         live_view.refreshes.append(self.refresh)
         live_view.postponers.append(self._postpone)
