@@ -47,6 +47,12 @@ class Usage(NamedTuple):
 
 GROWTH_MAX = Usage(mib=0.5, threads=1.5, descriptors=5)
 """The growth that counts as flat. In 30 minutes, a leak of 100 bytes per instance exceeds it."""
+STEP_MIB_MAX = 1.0
+"""The size of the one sudden rise in memory that does not count as growth.
+
+CPython 3.11 resizes its table of interned strings after some thousand strings have passed through
+it, even if none remains. That adds 0.5 MiB once, and 0.9 MiB much later.
+"""
 
 
 def main() -> int:
@@ -71,13 +77,17 @@ def main() -> int:
 
 def levels_off(name: str, usages: Sequence[Usage]) -> bool:
     """Print the growth of a process during the second half, and return True if it is flat."""
-    half = usages[len(usages) // 2 :]
+    half = list(usages[len(usages) // 2 :])
+    step, at = max((half[i].mib - half[i - 1].mib, i) for i in range(1, len(half)))
+    step = min(step, STEP_MIB_MAX)
+    half[at:] = [each._replace(mib=each.mib - step) for each in half[at:]]
     lines = (statistics.linear_regression(range(len(half)), c) for c in zip(*half, strict=True))
     growth = Usage(*(line.slope * len(half) for line in lines))
     is_flat = all(value <= limit for value, limit in zip(growth, GROWTH_MAX, strict=True))
     print(
-        f"{name}: {growth.mib:+.2f} MiB, {growth.threads:+.1f} threads, "
-        f"{growth.descriptors:+.1f} descriptors, {'flat' if is_flat else 'GROWS'}"
+        f"{name}: {growth.mib:+.2f} MiB and a step of {step:.2f} MiB, "
+        f"{growth.threads:+.1f} threads, {growth.descriptors:+.1f} descriptors, "
+        f"{'flat' if is_flat else 'GROWS'}"
     )
     return is_flat
 

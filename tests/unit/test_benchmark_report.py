@@ -71,3 +71,12 @@ def test_soak_fails_only_if_growth_continues(field: str) -> None:
 
     assert not levels_off("proxy", growing)
     assert levels_off("proxy", growing[:900] + [growing[900]] * 900)
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_flat"), [({1350: 0.9}, True), ({1200: 0.5, 1500: 0.5}, False), ({1350: 2}, False)]
+)
+def test_soak_allows_only_one_small_step(steps: dict[int, float], is_flat: bool) -> None:
+    sizes = (sum(mib for at, mib in steps.items() if at <= second) for second in range(1800))
+
+    assert levels_off("proxy", [Usage(mib, 0, 0) for mib in sizes]) == is_flat
