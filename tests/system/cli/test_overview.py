@@ -36,7 +36,8 @@ def admin(cli: Cli) -> Iterator[str]:
         ]
         httpx2.post(
             f"http://{thread.server.http_address}/api/v1/reports",
-            json={"attempts": attempts, "period_ms": 1000},
+            # A longer period could begin before the node's first slot, and lose a part.
+            json={"attempts": attempts, "period_ms": 1},
             headers={"Authorization": f"Bearer {parse_connection_string(admin).token}"},
             timeout=TIMEOUT_S,
         ).raise_for_status()
