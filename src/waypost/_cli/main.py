@@ -18,8 +18,8 @@ import click
 
 from waypost._cli import exits
 from waypost._cli.terminal import sentence, warn
+from waypost._cli.unknown_variables import warn_of_misspelled_variables
 from waypost._client.extras import require_server, server_problem
-from waypost._client.variables import misspelled
 from waypost._protocol.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
 from waypost.errors import WaypostError, did_you_mean, redacted
@@ -190,8 +190,7 @@ def commands() -> None:
     3 registry unavailable, 4 request rejected, 64 usage error.
     Run 'waypost COMMAND --help' for command-specific exit codes.
     """
-    for name, intended in misspelled(os.environ).items():
-        warn(f"Ignoring the unknown variable {name}. Did you mean {intended!r}?")
+    warn_of_misspelled_variables()
 
 
 def main(command: click.Command = commands, name: str = "waypost") -> int:

@@ -1,7 +1,6 @@
 """The environment variables of a client. ``waypost run`` reads them before it imports one."""
 
 import os
-from collections.abc import Iterable
 from typing import Final
 
 TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
@@ -17,7 +16,7 @@ LANE_VARIABLE: Final = "WAYPOST_LANE"
 NAMESPACE_VARIABLE: Final = "WAYPOST_NAMESPACE"
 NO_NAMESPACE: Final = "/"
 """The value that selects no namespace where an empty text means "not set"."""
-_SPELL_CHECKED: Final = (
+VARIABLES: Final = (
     TRAFFIC_VARIABLE,
     OVERRIDE_VARIABLE,
     VERSION_VARIABLE,
@@ -29,22 +28,6 @@ _SPELL_CHECKED: Final = (
     LANE_VARIABLE,
     NAMESPACE_VARIABLE,
 )
-_PREFIX: Final = "WAYPOST_"
-_SIMILARITY_MIN: Final = 0.85
-"""It admits one wrong letter in seven, but not a Kubernetes name like ``WAYPOST_REDIS_PORT``."""
-
-
-def misspelled(names: Iterable[str]) -> dict[str, str]:
-    """Return the names that nearly match a variable of this module, each with that variable."""
-    known = [each.removeprefix(_PREFIX) for each in _SPELL_CHECKED]
-    found: dict[str, str] = {}
-    for name in names:
-        if name.startswith(_PREFIX) and name not in _SPELL_CHECKED:
-            from difflib import get_close_matches
-
-            if close := get_close_matches(name.removeprefix(_PREFIX), known, 1, _SIMILARITY_MIN):
-                found[name] = _PREFIX + close[0]
-    return found
 
 
 def is_on(variable: str) -> bool:

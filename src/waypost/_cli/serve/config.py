@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import click
 
-from waypost._cli.terminal import warn
+from waypost._cli.unknown_variables import warn_of_unknown_variables
 from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_SERVE_"
@@ -45,16 +45,8 @@ def _variable(option: click.Parameter) -> str:
     return _PREFIX + _name(option).upper().replace("-", "_")
 
 
-def _warn_of_unknown_variables(command: click.Command) -> None:
-    # This is no error, because a platform may set such a variable, or a newer release may know it.
-    known = list(map(_variable, command.params))
-    for name in os.environ:
-        if name.startswith(_PREFIX) and name not in known:
-            warn(f"Ignoring the unknown variable {name}.{did_you_mean(name, known)}")
-
-
 def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None:
-    _warn_of_unknown_variables(context.command)
+    warn_of_unknown_variables(_PREFIX, list(map(_variable, context.command.params)))
     if path is None:
         if not os.access(FILE, os.R_OK):
             return
