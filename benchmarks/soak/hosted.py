@@ -50,7 +50,7 @@ GROWTH_MAX = Usage(mib=0.5, threads=1.5, descriptors=5)
 STEP_MIB_MAX = 1.0
 """The size of the one sudden rise in memory that does not count as growth.
 
-CPython 3.11 resizes its table of interned strings after some thousand strings have passed through
+CPython 3.11 resizes its table of interned strings after thousands of strings have passed through
 it, even if none remains. That adds 0.5 MiB once, and 0.9 MiB much later.
 """
 
@@ -152,6 +152,7 @@ async def _churn(
                 if number % CRASH_EVERY == 0:
                     await running[0][0].cleanup()
             # The consumer reuses its connections, so its calls reach too few of the new addresses.
+            # Two more connections to each TCP port reach most of them.
             await asyncio.gather(*map(_connect, tcp_urls * 2))
             for name, process in watched.items():
                 if process.status() == psutil.STATUS_ZOMBIE:

@@ -304,7 +304,8 @@ class LiveView:
 
     def begin(self) -> None:
         """Start the watch on the current connection, unless it is already active."""
-        self._note_contact()  # This method also runs after each status of the node.
+        # This method also runs after each status of the node.
+        self.suspects.set_view_current(self._is_current)
         if self._views.cache.is_static(self.service):
             # A call names its target, so the first one waits for the namespace like any other.
             if not self.is_static and self._views.namespace.is_final:
@@ -423,7 +424,7 @@ class LiveView:
             self.rule, self.lanes, self.calls = self._next_rule, self._next_lanes, self._next_calls
             self._saved_at = 0.0
         self.error = self._missing = None
-        self._note_contact()
+        self.suspects.set_view_current(self._is_current)
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse, HOLD_S)
         if kind != wire.CHANGES or is_rerouted or not self._postpone(reported):
@@ -483,7 +484,7 @@ class LiveView:
         """Handle a lost connection. The view keeps its instances."""
         self.watch_id, self._missing = 0, None
         self.view.lost()
-        self._note_contact()
+        self.suspects.set_view_current(self._is_current)
         self._weigh({})
         if self._hold is not None:
             self._hold.cancel()
@@ -530,9 +531,6 @@ class LiveView:
     def may_be_outdated(self) -> bool:
         """Return True if the view has data that an outage of the registry keeps from changing."""
         return self.is_known and not (self._is_current or self.is_static or self.error)
-
-    def _note_contact(self) -> None:
-        self.suspects.note_contact(is_current=self._is_current)
 
     def _suspects_changed(self) -> None:
         if not self._is_forgotten:

@@ -91,7 +91,7 @@ class Suspects:
         if target in self._in_use:
             self._on_change()
 
-    def note_contact(self, *, is_current: bool) -> None:
+    def set_view_current(self, is_current: bool) -> None:
         """Record whether the view follows a node that has a quorum."""
         if is_current == self._is_current:
             return
@@ -167,7 +167,7 @@ class Suspects:
 
     def stop(self) -> None:
         """End all connection tests."""
-        self.note_contact(is_current=False)
+        self.set_view_current(False)
         self._skipped.clear()
         self.use(())
 

@@ -351,3 +351,19 @@ async def test_chunked_snapshot_is_applied_when_complete() -> None:
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(9, [record("o3")]))
         await node.confirmed(watch_id, 9)
         assert {orders.pick().id for _ in range(4)} == {"o2", "o3"}
+
+
+async def test_empty_list_names_an_outage_of_the_registry() -> None:
+    async with client_and_node() as (registry, node):
+        orders = registry.service("orders")
+        watch_id, _ = await node.expect_watch()
+        node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
+        await node.confirmed(watch_id, 4)
+        with pytest.raises(NoInstance, match=r"and namespace\.$"):
+            orders.pick()
+
+        node.is_silent = True
+        await wait_until(lambda: orders.source == "cache", "the registry is down")
+
+        with pytest.raises(NoInstance, match="the registry is unreachable"):
+            orders.pick()

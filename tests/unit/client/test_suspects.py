@@ -242,15 +242,3 @@ async def test_failure_during_an_outage_counts_once_the_provider_could_reconnect
             await harness.publish(*([HEARD] if end == "heard" else harness.records))
             await asyncio.sleep(suspects.RECONNECT_S)
         assert bool(orders.instances) == (end == "heard")
-
-
-async def test_empty_list_names_an_outage_of_the_registry(harness: Harness) -> None:
-    await harness.publish()
-    with pytest.raises(waypost.NoInstance, match=r"and namespace\.$"):
-        harness.orders.pick()
-
-    harness.node.is_silent = True
-    await wait_until(lambda: harness.orders.source == "cache", "the registry is down")
-
-    with pytest.raises(waypost.NoInstance, match="the registry is unreachable"):
-        harness.orders.pick()
