@@ -14,6 +14,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,6 +34,8 @@ CHANGES_PER_S = 6
 
 The largest is uvloop's. It looks like a leak until a proxy has connected to about 3,000 addresses.
 """
+CONNECT_TIMEOUT_S = 1
+"""How long an extra connection may delay the next change. Only the consumer's calls are judged."""
 CRASH_EVERY = 5
 """One in this many instances closes its port one change before it is deregistered."""
 FAILED_SHARE_MAX = 0.01
@@ -78,7 +81,7 @@ def main() -> int:
 def levels_off(name: str, usages: Sequence[Usage]) -> bool:
     """Print the growth of a process during the second half, and return True if it is flat."""
     half = list(usages[len(usages) // 2 :])
-    step, at = max((half[i].mib - half[i - 1].mib, i) for i in range(1, len(half)))
+    step, at = _largest_step([each.mib for each in half])
     step = min(step, STEP_MIB_MAX)
     half[at:] = [each._replace(mib=each.mib - step) for each in half[at:]]
     lines = (statistics.linear_regression(range(len(half)), c) for c in zip(*half, strict=True))
@@ -90,6 +93,16 @@ def levels_off(name: str, usages: Sequence[Usage]) -> bool:
         f"{'flat' if is_flat else 'GROWS'}"
     )
     return is_flat
+
+
+def _largest_step(sizes: Sequence[float]) -> tuple[float, int]:
+    """Return the size and the index of the largest rise that is never reversed.
+
+    A temporary peak must not count, because subtracting it from later samples would hide a leak.
+    """
+    highest_until = list(accumulate(sizes, max))
+    lowest_from = list(accumulate(reversed(sizes), min))[::-1]
+    return max((max(0, lowest_from[i] - highest_until[i - 1]), i) for i in range(1, len(sizes)))
 
 
 def _start(
@@ -173,8 +186,8 @@ async def _churn(
 
 
 async def _connect(url: str) -> None:
-    with suppress(aiohttp.ClientError):
-        async with aiohttp.request("GET", url) as response:
+    with suppress(aiohttp.ClientError, TimeoutError):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S), aiohttp.request("GET", url) as response:
             await response.read()
 
 

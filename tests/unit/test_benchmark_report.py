@@ -80,3 +80,10 @@ def test_soak_allows_only_one_small_step(steps: dict[int, float], is_flat: bool)
     sizes = (sum(mib for at, mib in steps.items() if at <= second) for second in range(1800))
 
     assert levels_off("proxy", [Usage(mib, 0, 0) for mib in sizes]) == is_flat
+
+
+def test_peak_does_not_hide_a_leak_from_the_soak() -> None:
+    sizes = [second / 1000 for second in range(1800)]
+    sizes[1350] += 1
+
+    assert not levels_off("proxy", [Usage(mib, 0, 0) for mib in sizes])
