@@ -150,6 +150,34 @@ async def client_and_node() -> AsyncIterator[tuple[Registry, ScriptedNode]]:
         yield registry, node
 
 
+def reports_status(peer: Peer, frame_id: int, body: bytes) -> None:
+    """Respond to a STATUS with the node's current cluster, revision and age."""
+    node = peer.node
+    status = wire.NodeStatus(
+        "n",
+        "",
+        node.cluster,
+        "raft",
+        "",
+        "",
+        1,
+        node.revision,
+        True,
+        True,
+        0,
+        1,
+        1,
+        0,
+        1,
+        0,
+        [],
+        1,
+        [],
+        age_ms=node.stale_ms,
+    )
+    peer.send(wire.STATE, frame_id, status)
+
+
 def registers_all(peer: Peer, frame_id: int, body: bytes) -> None:
     """Respond to a WRITE by accepting every command. Registrations get incarnation 7."""
     commands = provider_wire.decode_write(body)

@@ -166,7 +166,7 @@ class Suspects:
         self._start_tests()
 
     def stop(self) -> None:
-        """End all connection tests."""
+        """End all connection tests, and cancel the timer for deferred failures."""
         self.set_view_current(False)
         self._skipped.clear()
         self.use(())

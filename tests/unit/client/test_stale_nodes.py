@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.scripted_node import Peer, ScriptedNode, scripted
+from tests.support.scripted_node import Peer, ScriptedNode, reports_status, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
 from waypost._client.connect import connect
@@ -20,28 +20,6 @@ def serve(node: ScriptedNode, cluster: str, revision: int, port: int, age_ms: in
     """Let the node serve one instance, whose port identifies the state."""
     node.cluster, node.revision, node.stale_ms = cluster, revision, age_ms
     records = [record("o1", port=port)]
-    status = wire.NodeStatus(
-        "n",
-        "",
-        cluster,
-        "raft",
-        "",
-        "",
-        1,
-        revision,
-        True,
-        True,
-        0,
-        1,
-        1,
-        0,
-        1,
-        0,
-        [],
-        1,
-        [],
-        age_ms=age_ms,
-    )
 
     def respond(request: int, response: int, value: object) -> None:
         def send(peer: Peer, frame_id: int, body: bytes) -> None:
@@ -51,7 +29,7 @@ def serve(node: ScriptedNode, cluster: str, revision: int, port: int, age_ms: in
 
     respond(wire.WATCH, wire.SNAPSHOT, wire.Snapshot(revision, records))
     respond(wire.RESOLVE, wire.RESOLVED, wire.Resolved(revision, age_ms, "follower", True, records))
-    respond(wire.STATUS, wire.STATE, status)
+    node.responders[wire.STATUS] = reports_status
 
 
 async def look_up(node: ScriptedNode, directory: Path, *, watches: bool) -> int:

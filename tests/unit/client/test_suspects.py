@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 import waypost
-from tests.support.scripted_node import Peer, ScriptedNode, connect_here, scripted
+from tests.support.scripted_node import Peer, ScriptedNode, connect_here, reports_status, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
 from waypost._client import suspects
@@ -65,6 +65,12 @@ class Harness:
         with suppress(error):
             async with self.orders.call():
                 raise error
+
+    async def fail_during_an_outage(self) -> None:
+        self.node.is_silent, self.records[:] = True, [silent()]
+        self.node.revision += 1
+        await wait_until(lambda: self.orders.source == "cache", "the registry is down")
+        await self.fail(ConnectionRefusedError)
 
 
 @pytest.fixture
@@ -216,10 +222,7 @@ async def test_failure_during_an_outage_counts_once_the_provider_could_reconnect
     harness: Harness, without_quorum_s: int, end: str
 ) -> None:
     node, orders = harness.node, harness.orders
-    node.is_silent, harness.records[:] = True, [silent()]
-    node.revision += 1
-    await wait_until(lambda: orders.source == "cache", "the registry is down")
-    await harness.fail(ConnectionRefusedError)
+    await harness.fail_during_an_outage()
 
     async with open_port():
         node.is_silent, node.stale_ms = False, without_quorum_s * 1000
@@ -242,3 +245,21 @@ async def test_failure_during_an_outage_counts_once_the_provider_could_reconnect
             await harness.publish(*([HEARD] if end == "heard" else harness.records))
             await asyncio.sleep(suspects.RECONNECT_S)
         assert bool(orders.instances) == (end == "heard")
+
+
+async def test_second_outage_restarts_the_time_to_reconnect(harness: Harness) -> None:
+    node, orders = harness.node, harness.orders
+    node.responders[wire.STATUS] = reports_status
+    await harness.fail_during_an_outage()
+
+    async with open_port():
+        node.is_silent = False
+        await wait_until(lambda: orders.records[0].suspect, "the registry has returned")
+        node.stale_ms = 60_000
+        node.peer.close()
+        await asyncio.sleep(60)
+        assert orders.instances
+
+        node.stale_ms = 0  # The quorum returns on the same connection.
+        await asyncio.sleep(2 * suspects.RECONNECT_S)
+        assert not orders.instances
