@@ -514,7 +514,7 @@ class ServicePool:
 
     def _refuse(self) -> NoReturn:
         raise NoInstance(
-            f"{self._why_none} {OUTDATED}" if self.may_be_outdated() else self._why_none
+            f"{OUTDATED} {self._why_none}" if self.may_be_outdated() else self._why_none
         )
 
 

@@ -8,8 +8,8 @@ from waypost.errors import with_cause
 from waypost.model import Record, ServiceName, is_drained
 
 OUTDATED: Final = (
-    "This result may be out of date, because the registry is unreachable or has no quorum. "
-    "Run 'waypost status' first."
+    "The registry is unreachable or has no quorum, so the instance list may be out of date. "
+    "Run 'waypost status'."
 )
 
 

@@ -529,8 +529,9 @@ class LiveView:
         return self.view.source == "follower" and self._views.has_quorum
 
     def may_be_outdated(self) -> bool:
-        """Return True if the view has data that an outage of the registry keeps from changing."""
-        return self.is_known and not (self._is_current or self.is_static or self.error)
+        """Return True if the view may be out of date because the registry is down."""
+        was_refused = self.error is not None or self.awaits_site
+        return self.is_known and not (self._is_current or self.is_static or was_refused)
 
     def _suspects_changed(self) -> None:
         if not self._is_forgotten:

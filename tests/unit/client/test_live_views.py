@@ -18,7 +18,7 @@ from tests.virtual.world import stall
 from waypost._client import live_views
 from waypost._client.consumer_name import own_name
 from waypost._protocol import wire
-from waypost.errors import Invalid, NoInstance
+from waypost.errors import Invalid, NoInstance, TooStale
 from waypost.model import Change
 
 pytestmark = pytest.mark.virtual_time
@@ -359,11 +359,23 @@ async def test_empty_list_names_an_outage_of_the_registry() -> None:
         watch_id, _ = await node.expect_watch()
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
         await node.confirmed(watch_id, 4)
-        with pytest.raises(NoInstance, match=r"and namespace\.$"):
+        with pytest.raises(NoInstance, match=r"^No instance"):
             orders.pick()
 
         node.is_silent = True
         await wait_until(lambda: orders.source == "cache", "the registry is down")
 
-        with pytest.raises(NoInstance, match="the registry is unreachable"):
+        with pytest.raises(NoInstance, match=r"^The registry is unreachable.* No instance"):
+            orders.pick()
+
+
+async def test_missing_site_is_not_an_outage_of_the_registry() -> None:
+    async with client_and_node() as (registry, node):
+        orders = registry.service("orders")
+        watch_id, _ = await node.expect_watch()
+        node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
+        node.peer.send(wire.FAULT, watch_id, wire.Fault(TooStale.code, "No copy.", "west"))
+        await node.expect_watch()
+
+        with pytest.raises(NoInstance, match=r"^No instance"):
             orders.pick()
