@@ -9,6 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 from tests.support.paths import ROOT
@@ -67,6 +68,11 @@ def install() -> None:
     )
 
 
+def copy_output(process: subprocess.Popen[bytes]) -> None:
+    while chunk := process.stdout.read1():
+        os.write(sys.stdout.fileno(), chunk)
+
+
 def main() -> int:
     """Run the tests, and return pytest's exit code."""
     if missing := [name for name in PROGRAMS if not shutil.which(name)]:
@@ -85,10 +91,10 @@ def main() -> int:
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE}
         launcher = [*command[:2], "-c", LAUNCHER]
         subprocess.run(launcher, env=ENV, stderr=subprocess.STDOUT, check=True, **streams)
-        with subprocess.Popen(command, cwd=ROOT, env=ENV, stderr=subprocess.STDOUT, **streams) as p:
-            while chunk := p.stdout.read1():
-                os.write(sys.stdout.fileno(), chunk)
-        return p.returncode
+        pytest = subprocess.Popen(command, cwd=ROOT, env=ENV, stderr=subprocess.STDOUT, **streams)
+        # After a timeout, pytest exits without stopping its programs, which keep the pipe open.
+        threading.Thread(target=copy_output, args=[pytest]).start()
+        return pytest.wait()
     finally:
         run("wineserver", "--kill")  # This ends only the processes of this prefix.
 
