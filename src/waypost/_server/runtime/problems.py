@@ -16,6 +16,7 @@ problems that they derive from the catalog.
 import asyncio
 import logging
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -119,7 +120,7 @@ class Problems:
     def handle_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Report an exception that has reached the event loop, unless an outage can explain it."""
         error = context.get("exception")
-        if isinstance(error, Exception) and not isinstance(error, OSError | WaypostError):
+        if isinstance(error, Exception) and not _is_from_an_outage(error):
             self.crashed("background work", error)
         else:
             loop.default_exception_handler(context)
@@ -214,6 +215,15 @@ def per_service(
         text = message.partition(".")[0].format(listed(others)) + "."
         command = "waypost list services --namespace /"
         yield NodeProblem(kind, severity, text, subject, command=command)
+
+
+def _is_from_an_outage(error: Exception) -> bool:
+    if isinstance(error, RuntimeError) and "the handler is closed" in str(error):
+        # uvloop's TLS layer can write to a connection that has just ended. That affects only the
+        # connection, unless the error has also interrupted other code.
+        frames = traceback.walk_tb(error.__traceback__)
+        return all(frame.f_code.co_filename.startswith("uvloop/") for frame, _ in frames)
+    return isinstance(error, OSError | WaypostError)
 
 
 def _collect(sources: Iterable[Source]) -> list[NodeProblem]:

@@ -1,9 +1,12 @@
 """The list of problems reports its own failures, and logs each change once."""
 
 import asyncio
+import socket
+import ssl
 
 import pytest
 
+from tests.support.waiting import wait_until
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.monitor import WINDOW_NS, RecentIncrease
 from waypost._server.runtime.problems import STARTING_NS, Problems
@@ -63,6 +66,38 @@ async def test_loop_error_is_a_problem_unless_an_outage_explains_it() -> None:
     for count, error in enumerate((OSError(), KeyError())):
         problems.handle_loop_error(asyncio.get_running_loop(), {"exception": error})
         assert len(problems.current()) == count
+
+
+@pytest.mark.parametrize(("writer", "count"), [("tls", 0), ("callback", 1)])
+def test_write_to_a_closed_connection_is_a_problem_only_in_a_callback(
+    writer: str, count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """In uvloop 0.24, ``sslproto.pyx`` writes without checking that the connection is open."""
+    problems = Problems(0)
+
+    async def write_after_the_end(connection: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(problems.handle_loop_error)
+        transport, protocol = await loop.create_connection(asyncio.Protocol, sock=connection)
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+        async def write() -> None:
+            if writer == "tls":
+                await loop.start_tls(transport, protocol, tls, server_hostname="peer")
+            else:
+                loop.call_soon(lambda: transport.write(b"late"))
+
+        task = loop.create_task(write())
+        transport.abort()
+        await wait_until(lambda: "RuntimeError" in caplog.text, "the error is logged")
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    near, far = socket.socketpair()
+    with near, far:
+        pytest.importorskip("uvloop").run(write_after_the_end(near))
+
+    assert len(problems.current()) == count
 
 
 def test_increase_is_forgotten_after_the_window() -> None:
