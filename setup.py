@@ -2,6 +2,7 @@
 
 import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from setuptools import setup
 from setuptools.command.build_py import build_py
@@ -36,4 +37,11 @@ class SdistWithCommit(sdist):
         record_commit(Path(base_dir, "src"))
 
 
-setup(cmdclass={"build_py": BuildWithCommit, "sdist": SdistWithCommit})
+# Setuptools never deletes a file from build/, so a wheel would contain the modules of every commit
+# that was built in this clone. Emptying that directory first would not protect the build of an
+# older commit, as in a rollback.
+with TemporaryDirectory() as build_base:
+    setup(
+        cmdclass={"build_py": BuildWithCommit, "sdist": SdistWithCommit},
+        options={"build": {"build_base": build_base}},
+    )

@@ -2,7 +2,6 @@
 
 import ast
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +11,7 @@ import pytest
 import waypost
 from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import allow_downloads, guard_environment
-from tests.support.pages import ROOT
+from tests.support.paths import copy_of_project
 
 # PyInstaller needs libpython, which conda-forge's CPython 3.15 lacks.
 pytestmark = [pytest.mark.timeout(900), pytest.mark.older_python]
@@ -133,17 +132,7 @@ def output_of(program: Path) -> list[str]:
 
 def install_wheel(folder: Path) -> Path:
     """Install a copy of the project that has a recorded commit, as the sdist has."""
-    source, target = folder / "source", folder / "packages"
-    shutil.copytree(ROOT / "src/waypost", source / "src/waypost")
-    for name in (
-        "pyproject.toml",
-        "setup.py",
-        "MANIFEST.in",
-        "README.md",
-        "LICENSE",
-        "src/waypost.pth",
-    ):
-        shutil.copy(ROOT / name, source / name)
+    source, target = copy_of_project(folder / "source"), folder / "packages"
     (source / "src/waypost/_protocol/commit.txt").write_text("1a2b3c4d\n")
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", target]
     with allow_downloads():
