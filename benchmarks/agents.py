@@ -22,8 +22,8 @@ from benchmarks.clusters import NAMES, OurCluster
 from benchmarks.servers import PYTHON, processor_s
 from benchmarks.tls import enforce, start_cluster
 from waypost._client.admin import read_status
-from waypost._net.open_files import raise_files_max
-from waypost._protocol.connection_string import parse_connection_string
+from waypost._os.open_files import raise_files_max
+from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._server.agent.app import Agent, AgentConfig
 

@@ -16,10 +16,17 @@ from typing import Any
 
 from dns import message, query
 
-from waypost._protocol import provider_wire, wire
-from waypost._protocol.commands import Command, Deregister, PutCheck, PutNode, Register, SetHealth
-from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import (
+    Command,
+    Deregister,
+    PutCheck,
+    PutNode,
+    Register,
+    SetHealth,
+)
+from waypost._protocol.native.frames import encode_frame
 from waypost.model import Instance
 
 ONE = "/api/v1/services/s0/instances/one"

@@ -22,10 +22,10 @@ from waypost._balance import DEFAULT_POLICY, Outcome, TrackedEndpoint
 from waypost._calls.balancer import CallRouter, router_of
 from waypost._calls.loops import AsyncCall
 from waypost._calls.route import Route
+from waypost._client.consumer.service import LiveService
 from waypost._client.core import ClientCore
-from waypost._client.options import ConnectOptions
-from waypost._client.service import LiveService
-from waypost._client.thread import ClientLoop
+from waypost._client.settings.options import ConnectOptions
+from waypost._os.client_thread import ClientLoop
 from waypost.model import Instance, Query
 
 FAULT_S, STALL_S = 3.0, 6.0

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from waypost._net.event_loop import new_event_loop
-from waypost._protocol.commands import Command, Outcome, Register, encode_part
+from waypost._protocol.native.commands import Command, Outcome, Register, encode_part
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node

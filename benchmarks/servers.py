@@ -16,7 +16,7 @@ import uvloop
 
 from benchmarks.frames import per_second
 from waypost._cli.demo.ports import free_ports
-from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.access.connection_string import parse_connection_string
 
 PYTHON = sys.executable
 ANY_PORTS = ("--port", "0", "--http-port", "0", "--dns-port", "0")

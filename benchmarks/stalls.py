@@ -22,9 +22,9 @@ import msgspec
 from benchmarks.operations import ApiClients, Operations, contents
 from tests.support.nodes import running_server
 from waypost._net.event_loop import new_event_loop
-from waypost._protocol import wire
-from waypost._protocol.commands import Command, PutKey, Register
-from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import Command, PutKey, Register
+from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig

@@ -23,10 +23,10 @@ import waypost
 from benchmarks.clusters import NAMES, OurCluster, wait_for
 from benchmarks.servers import PYTHON
 from waypost._client.admin import read_status, request_access
-from waypost._client.connection import ClientOrigin, open_connection
-from waypost._net.open_files import raise_files_max
-from waypost._protocol import admin_wire, wire
-from waypost._protocol.connection_string import parse_connection_string
+from waypost._client.link.connection import ClientOrigin, open_connection
+from waypost._os.open_files import raise_files_max
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.native import admin_wire, wire
 
 CLIENTS = 3_000
 PROCESSES = 3

@@ -19,7 +19,8 @@ from simulator.process import Process
 from simulator.violation import Violation
 from waypost._consensus.core.contract import KIND_BATCH, Ns
 from waypost._consensus.epochs.peer_messages import EpochKnown
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import Grants, sha256_of
+from waypost._protocol.native.commands import (
     AdmitNode,
     Attach,
     Command,
@@ -37,7 +38,6 @@ from waypost._protocol.commands import (
     SetHealth,
     decode_batch,
 )
-from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog

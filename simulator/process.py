@@ -35,7 +35,7 @@ from waypost._consensus.core.settings import Settings
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import MakeCore, Member, MemberStatus, Step
 from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
-from waypost._protocol.commands import decode_batch
+from waypost._protocol.native.commands import decode_batch
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.registry.reads.linearizable import LinearizableReads

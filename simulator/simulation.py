@@ -40,7 +40,7 @@ from waypost._consensus.core.election_timeout import LONGEST
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
-from waypost._protocol.commands import Origin, decode_batch
+from waypost._protocol.native.commands import Origin, decode_batch
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.registry.writes.forwarding import HOLD_NS, RESPONSE_TIMEOUT_NS
 

@@ -9,7 +9,8 @@ snapshots, restarts and retries.
 from typing import Literal
 
 from simulator.plan import Task
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
+from waypost._protocol.native.commands import (
     Attach,
     CheckKey,
     CloseLockSession,
@@ -34,7 +35,6 @@ from waypost._protocol.commands import (
     SetHealth,
     Transact,
 )
-from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost.model import Health, Instance
 

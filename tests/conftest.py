@@ -64,7 +64,7 @@ os.environ.pop("WAYPOST_NAMESPACE", None)
 @pytest.fixture(autouse=True)
 def client_faults() -> Iterator[dict[str, float]]:
     """Fail a test in which the client survived a fault, unless the test clears the result."""
-    from waypost._client.application import faults
+    from waypost._os.safe_logging import faults
 
     faults.clear()
     yield faults
@@ -88,7 +88,7 @@ def loop_factory(request: pytest.FixtureRequest) -> Callable[[], asyncio.Abstrac
 @pytest.fixture(autouse=True)
 def _forget_served_names() -> None:
     """Keep a server hook of an earlier test from naming this test's consumers."""
-    from waypost._client import consumer_name
+    from waypost._client.consumer import consumer_name
 
     consumer_name.served.clear()
 

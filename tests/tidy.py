@@ -15,9 +15,15 @@ TEST_NAME_LENGTH_MAX = 80
 """A test that needs a longer name checks several behaviors, or belongs in a module of its own."""
 VAGUE_TEST_NAME = re.compile(r"test_(a|an|the|it|its|what|who|whoever|nobody)_")
 CLIENT_CALLS = {
-    "getLogger": (r"_client/(?!application)|_calls/|_serving/|integrations/|simple", "SafeLogger"),
+    "getLogger": (
+        r"_os/(?!safe_logging)|_net/|_client/|_calls/|_serving/|integrations/|simple",
+        "SafeLogger",
+    ),
     "create_task|ensure_future": (
-        r"_client/(?!tasks|thread|consumer_core)|integrations/(_servers/|.*_server_patch)|simple",
+        (
+            r"_os/(?!tasks|client_thread)|_net/|_client/(?!consumer/consumer_core)"
+            r"|integrations/(_servers/|.*_server_patch)|simple"
+        ),
         "start_task",
     ),
 }

@@ -21,7 +21,7 @@ from benchmarks import load, tls
 from benchmarks.clusters import NAMES, wait_for
 from benchmarks.etcd import base64_of
 from waypost._cli.demo.ports import free_ports
-from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.access.connection_string import parse_connection_string
 
 CONNECTIONS = 100
 INSTANCE = '{"host":"127.0.0.1","port":%d,"ttl":600,"tags":["a","b"],"meta":{"v":"1"}}'

@@ -18,12 +18,12 @@ from unittest import mock
 import uvloop
 
 import waypost
-from waypost._client import channel
 from waypost._client.connect import connect_options  # Older builds have it only here.
-from waypost._client.connection import Connection, open_connection
 from waypost._client.core import open_core
+from waypost._client.link import channel
+from waypost._client.link.connection import Connection, open_connection
 from waypost._client.registry import core_of
-from waypost._client.thread import client_loop_of
+from waypost._os.client_thread import client_loop_of
 
 STARTING_MAX = 20
 """The number of clients that connect at the same time."""

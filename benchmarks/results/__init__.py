@@ -18,7 +18,7 @@ from pathlib import Path
 
 from benchmarks.against import ROOT
 from benchmarks.results.sections import CHART, DOCS, RESULTS, SECTIONS, Pages
-from waypost._net.open_files import raise_files_max
+from waypost._os.open_files import raise_files_max
 
 
 def main(arguments: Sequence[str] = ()) -> int:

@@ -7,7 +7,7 @@ import click
 from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
 from waypost._cli.serve.config import FILE
-from waypost._client.variables import (
+from waypost._client.settings.variables import (
     HOST_VARIABLE,
     LANE_VARIABLE,
     NAMESPACE_VARIABLE,
@@ -20,7 +20,7 @@ from waypost._client.variables import (
     ZONE_VARIABLE,
 )
 from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._protocol.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
+from waypost._protocol.access.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
 
 VARIABLES = {
     ADDRESS_VARIABLE: (

@@ -27,7 +27,7 @@ from examples.apis.clients import WHO
 from examples.apis.mcp_scenario import run_mcp_scenario
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen, ms_since
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_port import split_host_port
 
 SERVICE: Final = "orders"
 SEEN: Final = "●"

@@ -9,28 +9,28 @@ from waypost._client.blocking import (
     BlockingService,
     BlockingWatch,
 )
-from waypost._client.check import Check, CheckDefinition
 from waypost._client.connect import Connector, connect
-from waypost._client.desired_state import RegistrationState
-from waypost._client.lanes import current_lane, lane
-from waypost._client.live_views import Watch
-from waypost._client.registration import PendingRegistration, Registration
+from waypost._client.consumer.live_views import Watch
+from waypost._client.consumer.service import Service, ServiceCall
+from waypost._client.provider.check import Check, CheckDefinition
+from waypost._client.provider.desired_state import RegistrationState
+from waypost._client.provider.registration import PendingRegistration, Registration
 from waypost._client.registry import Registry, ResolveResult, ServiceList
-from waypost._client.service import Service, ServiceCall
-from waypost._protocol.commands import OverrideField
-from waypost._protocol.credentials import AuthMode
+from waypost._client.settings.lanes import current_lane, lane
+from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, description_of
 from waypost._protocol.mcp_a2a.keys import Description
+from waypost._protocol.native.commands import OverrideField
+from waypost._protocol.native.provider_wire import Checked, Drained
+from waypost._protocol.native.wire import Consistency, NodeStatus, ServiceSummary, SiteStatus
 from waypost._protocol.overrides import InstanceOverride, OverrideList
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.provider_wire import Checked, Drained
-from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan
-from waypost._protocol.rollouts import RolloutList, RolloutStatus, VersionFigures
-from waypost._protocol.routing import Rollout, RolloutLabel, RolloutState, Split, SplitList
-from waypost._protocol.traffic import TrafficSource
+from waypost._protocol.reports.traffic import TrafficSource
+from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
+from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus, VersionFigures
+from waypost._protocol.routing.rules import Rollout, RolloutLabel, RolloutState, Split, SplitList
 from waypost._protocol.versions import Build
-from waypost._protocol.wire import Consistency, NodeStatus, ServiceSummary, SiteStatus
 from waypost.errors import (
     CorruptData,
     Denied,

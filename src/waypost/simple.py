@@ -43,25 +43,25 @@ from waypost._calls.call import timeout_of_call
 from waypost._calls.failover import Step
 from waypost._calls.loops import SyncCall
 from waypost._calls.request import HeaderItems, baggage_in, with_baggage
-from waypost._client.application import SafeLogger
 from waypost._client.blocking import (
     BlockingRegistration,
     BlockingService,
     current_core,
     live_service_of,
 )
-from waypost._client.check import Check
 from waypost._client.connect import connect
-from waypost._client.extras import require_server
-from waypost._client.lanes import lane_or, mark_of, name_in_lane
-from waypost._client.namespace import verbatim
-from waypost._client.options import TIMEOUT_S
-from waypost._client.service import LiveService
-from waypost._protocol.baggage import BAGGAGE_HEADER, with_lane
-from waypost._protocol.call_target import TARGET_HEADER, target_of
-from waypost._protocol.concealed import conceal
-from waypost._protocol.destinations import destination_of, full_host_of
-from waypost._protocol.host_port import url_host
+from waypost._client.consumer.service import LiveService
+from waypost._client.provider.check import Check
+from waypost._client.settings.extras import require_server
+from waypost._client.settings.lanes import lane_or, mark_of, name_in_lane
+from waypost._client.settings.namespace import verbatim
+from waypost._client.settings.options import TIMEOUT_S
+from waypost._net.host_port import url_host
+from waypost._os.concealed import conceal
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER, with_lane
+from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
+from waypost._protocol.calls.destinations import destination_of, full_host_of
 from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations.httpx._deferred_context import DeferredContext

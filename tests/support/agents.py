@@ -11,8 +11,8 @@ import httpx2
 
 from tests.support.nodes import UNVERIFIED
 from tests.support.waiting import wait_until
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_port import split_host_port
+from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._server.agent.app import Agent, AgentConfig
 
 

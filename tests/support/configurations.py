@@ -4,12 +4,12 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from waypost._protocol.call_settings import CallSettings
-from waypost._protocol.commands import Apply
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
-from waypost._protocol.identities import Grants, validate_grants
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.access.identities import Grants, validate_grants
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.calls.call_settings import CallSettings
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.app import Server
 from waypost._server.catalog.state import Applied
 

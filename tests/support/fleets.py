@@ -10,7 +10,7 @@ import waypost
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._client import channel
+from waypost._client.link import channel
 from waypost._server.api.native import server as native_server
 from waypost._server.cluster import client_rebalance
 

@@ -18,13 +18,13 @@ NEXT_VERSION = NEWEST + 1
 _EDITS = (
     ("_protocol/versions.py", "\nclass Build(", f"NEWEST = {NEXT_VERSION}\nclass Build("),
     (
-        "_protocol/commands.py",
+        "_protocol/native/commands.py",
         "\nclass ActFor(",
         "class NextEvent(FireEvent, frozen=True, array_like=True, tag=999): ...\nclass ActFor(",
     ),
-    ("_protocol/commands.py", "    | ActFor\n", "    | ActFor\n    | NextEvent\n"),
+    ("_protocol/native/commands.py", "    | ActFor\n", "    | ActFor\n    | NextEvent\n"),
     (
-        "_protocol/commands.py",
+        "_protocol/native/commands.py",
         "\nClientCommand = ",
         f"\nSINCE_VERSION[NextEvent] = {NEXT_VERSION}\nClientCommand = ",
     ),

@@ -18,7 +18,7 @@ import httpx2
 
 from tests.support.waiting import TIMEOUT_S
 from waypost._net.event_loop import new_event_loop
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_port import split_host_port
 from waypost._server.app import Server, ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig

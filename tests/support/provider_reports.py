@@ -7,7 +7,7 @@ from unittest import mock
 
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
-from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
 
 
 class ProviderReports:
@@ -49,6 +49,6 @@ async def provider_reports(**options: Any) -> AsyncIterator[ProviderReports]:
         # Until its first report, a client that had no connection yet uses the default interval.
         with (
             mock.patch.object(traffic, "accept", record),
-            mock.patch("waypost._client.traffic.REPORT_S", 0.02),
+            mock.patch("waypost._client.consumer.traffic.REPORT_S", 0.02),
         ):
             yield reports

@@ -14,12 +14,12 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.paths import SAMPLES
 from tests.support.secured import bearer, connection_string_for, subject
 from waypost._client.admin import read_backup
-from waypost._protocol import commands as c
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.access.identities import OPERATOR, Grants, sha256_of
 from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.identities import OPERATOR, Grants, sha256_of
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.native import commands as c
+from waypost._protocol.native.declarations import DeclaredNamespace, DeclaredService
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.engine.member_engine import MemberEngine
 from waypost.model import Instance
 

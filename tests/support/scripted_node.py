@@ -10,12 +10,12 @@ from pathlib import Path
 
 from tests.support.tcp import tcp_server
 from waypost._client.core import ClientCore
-from waypost._client.options import ConnectOptions
 from waypost._client.registry import Registry
-from waypost._protocol import provider_wire, wire
-from waypost._protocol.addresses import Address, parse_addresses
-from waypost._protocol.commands import Outcome, Register
-from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._client.settings.options import ConnectOptions
+from waypost._protocol.access.addresses import Address, parse_addresses
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import Outcome, Register
+from waypost._protocol.native.frames import FrameReader, encode_frame
 
 Responder = Callable[["Peer", int, bytes], None]
 

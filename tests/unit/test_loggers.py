@@ -8,6 +8,7 @@ PACKAGE = ROOT / "src" / "waypost"
 
 # A module uses the logger of the first prefix that matches its path.
 LOGGERS = {
+    "_os/": "waypost.client",
     "_client/": "waypost.client",
     "simple.py": "waypost.client",
     "_proxy/": "waypost.client",

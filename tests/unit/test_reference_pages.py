@@ -11,8 +11,8 @@ from docgen import reference
 from docgen.reference import cli, configuration
 from tests import public_api
 from tests.support.paths import ROOT
-from waypost._client.options import connect_options
-from waypost._protocol.identities import token_of
+from waypost._client.settings.options import connect_options
+from waypost._protocol.access.identities import token_of
 from waypost._server.registry.metrics import DEFINITIONS
 
 pages = cache(reference.pages)

@@ -26,12 +26,12 @@ from tests.virtual.programs import Issuer, Node, Program
 from tests.virtual.verdict import Finding
 from tests.virtual.world import inside
 from waypost._client.admin import request_access, request_configuration
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.commands import Apply
-from waypost._protocol.configuration import ConfigurationRequest
-from waypost._protocol.declarations import DeclaredNamespace
-from waypost._protocol.identities import CREDENTIALS_MAX, Grants, sha256_of
-from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.access.identities import CREDENTIALS_MAX, Grants, sha256_of
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest
+from waypost._protocol.native.declarations import DeclaredNamespace
 from waypost._server.config import HTTPS_PORT
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import Denied, Rejected, Unauthenticated, WaypostError

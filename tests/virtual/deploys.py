@@ -14,9 +14,9 @@ from typing import Final, Self
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import PythonConsumer, PythonProvider
 from tests.virtual.verdict import Finding, judge, was_disturbed
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import RoutingRule, rollout_text
-from waypost._protocol.traffic import REPORT_S
+from waypost._protocol.reports.traffic import REPORT_S
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rules import RoutingRule, rollout_text
 
 SERVICE: Final = "orders"
 FIRST_VERSION: Final = "good-0"

@@ -18,7 +18,7 @@ from waypost._balance.explanation import Candidate, Choice
 from waypost._balance.outcome import Outcome, outcome_of_grpc_code, outcome_of_status
 from waypost._balance.policy_names import POLICIES
 from waypost._balance.pool import ServicePool
-from waypost._protocol.call_settings import DEFAULT_POLICY, PolicyName
+from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
 
 __all__ = [
     "DEFAULT_POLICY",

@@ -2,7 +2,7 @@
 
 from typing import Final, Literal
 
-from waypost._protocol.statuses import FAILURES, status_of_http
+from waypost._protocol.reports.statuses import FAILURES, status_of_http
 
 Outcome = Literal[
     "success", "client_error", "overloaded", "failed_before_sending", "failed_after_sending"

@@ -8,7 +8,7 @@ from waypost._balance.policy import Policy, Rng
 from waypost._balance.random import Random
 from waypost._balance.round_robin import RoundRobin
 from waypost._balance.weighted import Weighted
-from waypost._protocol.call_settings import PolicyName
+from waypost._protocol.calls.call_settings import PolicyName
 from waypost.errors import Invalid, did_you_mean
 
 POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {

@@ -28,10 +28,10 @@ from waypost._balance.policy_names import name_of, validate_policy
 from waypost._balance.refusal import OUTDATED, why_none, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import NEVER, SLOW_START_NS
-from waypost._protocol.call_settings import DEFAULT_POLICY, PolicyName
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.offers import serving
-from waypost._protocol.routing import RoutingRule
+from waypost._net.host_port import join_host_port
+from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
+from waypost._protocol.routing.offers import serving
+from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance
 from waypost.model import InstanceId, Record, ServiceName, is_pickable, is_resolvable
 

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- Calls follow the order of ``_protocol.offers``. A first attempt goes to the best tier of
+- Calls follow the order of ``_protocol.routing.offers``. A first attempt goes to the best tier of
   versions. A retry leaves a tier only if it has tried all of its instances, and all are suspect.
 - During a rollout, only the registry's health states take a version's share away. Otherwise, a
   consumer would avoid a bad version, and the rollout would not see its failures. The exception
@@ -22,10 +22,10 @@ from waypost._balance.outliers import FAILING
 from waypost._balance.policy import Rng
 from waypost._balance.policy_names import create_policy
 from waypost._balance.split import Split, golden_sequence
-from waypost._protocol.call_settings import PolicyName
-from waypost._protocol.preference import shares_among, tiers_of
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._protocol.calls.call_settings import PolicyName
+from waypost._protocol.routing.preference import shares_among, tiers_of
+from waypost._protocol.routing.rules import RoutingRule
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost.model import Record, is_resolvable
 
 _ATTEMPTS_PER_VERSION: Final = 2

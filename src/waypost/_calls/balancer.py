@@ -12,21 +12,21 @@ from waypost._calls.request import KeyFunction
 from waypost._calls.route import Route
 from waypost._calls.service_names import ServiceNames
 from waypost._calls.settings import Settings
-from waypost._client.consumer_core import ConsumerCore, open_consumer
-from waypost._client.fork_safe import ForkSafeClient
-from waypost._client.forks import after_fork
-from waypost._client.options import connect_options
-from waypost._client.os_threads import OsLock
-from waypost._client.service import LiveService
-from waypost._client.variables import NAMESPACE_VARIABLE
+from waypost._client.consumer.consumer_core import ConsumerCore, open_consumer
+from waypost._client.consumer.service import LiveService
+from waypost._client.settings.options import connect_options
+from waypost._client.settings.variables import NAMESPACE_VARIABLE
 from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._protocol.call_settings import (
+from waypost._os.concealed import conceal
+from waypost._os.fork_safe import ForkSafeClient
+from waypost._os.forks import after_fork
+from waypost._os.threads import OsLock
+from waypost._protocol.calls.call_settings import (
     CALLER_KEY,
     CallSettings,
     validate_key,
     validate_server_name,
 )
-from waypost._protocol.concealed import conceal
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:

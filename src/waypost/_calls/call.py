@@ -39,14 +39,14 @@ from waypost._calls.request import (
     values_in,
 )
 from waypost._calls.route import Route
-from waypost._client.application import report_fault
-from waypost._client.service import StartedCall, caller_key
-from waypost._protocol.call_settings import CALLER_KEY
-from waypost._protocol.call_target import MISDIRECTED, REJECTED_HEADER, target_of
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.http_methods import IDEMPOTENT_METHODS
-from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, status_of_http
-from waypost._protocol.traffic import PATIENCE_S
+from waypost._client.consumer.service import StartedCall, caller_key
+from waypost._net.host_port import join_host_port
+from waypost._os.safe_logging import report_fault
+from waypost._protocol.calls.call_settings import CALLER_KEY
+from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER, target_of
+from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT, status_of_http
+from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost.errors import NoInstance
 from waypost.model import Instance
 

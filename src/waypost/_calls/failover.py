@@ -19,7 +19,7 @@ from waypost._balance.retries import (
     decide,
 )
 from waypost._calls.route import Route
-from waypost._client.service import StartedCall
+from waypost._client.consumer.service import StartedCall
 from waypost.errors import NoInstance
 from waypost.model import InstanceId
 

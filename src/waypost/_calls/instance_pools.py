@@ -16,9 +16,9 @@ from time import monotonic
 from typing import Final, Generic, TypeVar
 
 from waypost._balance import TrackedEndpoint
-from waypost._client.rng import random
-from waypost._client.service import LiveService
-from waypost._protocol.destinations import Destination, WantedPort, destination_of
+from waypost._client.consumer.service import LiveService
+from waypost._os.rng import random
+from waypost._protocol.calls.destinations import Destination, WantedPort, destination_of
 from waypost.model import Instance
 
 SWEEP_S: Final = 1.0

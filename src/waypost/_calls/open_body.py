@@ -17,9 +17,9 @@ from waypost._balance import Outcome
 from waypost._balance.outcome import outcome_of_error
 from waypost._calls.report import AttemptReport
 from waypost._calls.route import Route
-from waypost._client.service import StartedCall, status_of_error
-from waypost._protocol.statuses import RESET
-from waypost._protocol.tally import is_early
+from waypost._client.consumer.service import StartedCall, status_of_error
+from waypost._protocol.reports.statuses import RESET
+from waypost._protocol.reports.tally import is_early
 
 _STALLED_NS: Final = 250_000_000
 """The shortest silence that counts as a stalled body when the caller stops waiting.

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from waypost._calls.open_body import OpenBody
-from waypost._protocol.statuses import RESET, TIMEOUT, status_of_close
+from waypost._protocol.reports.statuses import RESET, TIMEOUT, status_of_close
 
 _CLOSE, _PING = 8, 9
 _NO_CODE: Final = 1005

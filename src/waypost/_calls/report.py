@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from waypost._balance.explanation import Choice
-from waypost._client.application import SafeLogger, never_raises
+from waypost._os.safe_logging import SafeLogger, never_raises
 
 log = SafeLogger("waypost.integrations")
 

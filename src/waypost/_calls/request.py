@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 
 from waypost._balance import AffinityKey
-from waypost._protocol.baggage import BAGGAGE_HEADER
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER
 
 
 class CallRequest(msgspec.Struct, frozen=True):

@@ -14,8 +14,8 @@ from waypost._balance import Outcome
 from waypost._balance.budget import RetryBudget
 from waypost._calls import any_loop
 from waypost._calls.tls import TlsPicker
-from waypost._client.service import LiveService, StartedCall
-from waypost._client.thread import client_loop_of
+from waypost._client.consumer.service import LiveService, StartedCall
+from waypost._os.client_thread import client_loop_of
 from waypost.errors import WaypostError
 
 LOOKUP_LASTS_S: Final = 5.0

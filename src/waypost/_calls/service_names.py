@@ -19,11 +19,11 @@ from typing import Final
 
 from waypost._calls import any_loop
 from waypost._calls.route import LOOKUP_LASTS_S, Route, is_machine
-from waypost._client.consumer_core import ConsumerCore
-from waypost._client.lanes import Mark, own_lane
-from waypost._client.service import LiveService
-from waypost._client.thread import client_loop_of
-from waypost._protocol.service_hosts import DOMAINS, Candidate, parse_service_host
+from waypost._client.consumer.consumer_core import ConsumerCore
+from waypost._client.consumer.service import LiveService
+from waypost._client.settings.lanes import Mark, own_lane
+from waypost._os.client_thread import client_loop_of
+from waypost._protocol.calls.service_hosts import DOMAINS, Candidate, parse_service_host
 
 SUFFIX: Final = ".waypost"
 LITERAL: Final = "/"

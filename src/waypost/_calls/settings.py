@@ -7,7 +7,7 @@ from math import inf
 from typing import Any, Final
 
 from waypost._calls.request import KeyFunction
-from waypost._protocol.call_settings import (
+from waypost._protocol.calls.call_settings import (
     DEFAULT_MAX_ATTEMPTS,
     DEFAULT_POLICY,
     DEFAULT_WAIT_MS,

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from waypost._balance import TrackedEndpoint
 from waypost._balance.pool import ServicePool
-from waypost._protocol.destinations import Destination, offers_tls
+from waypost._protocol.calls.destinations import Destination, offers_tls
 
 
 class TlsPicker:

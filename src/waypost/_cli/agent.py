@@ -21,10 +21,10 @@ from waypost._cli.secret_output import warn_if_exposed
 from waypost._cli.serve.log import log_to_stderr
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
-from waypost._client import signals
 from waypost._net.event_loop import new_event_loop
-from waypost._net.open_files import raise_files_max
-from waypost._protocol.connection_string import parse_connection_string
+from waypost._os import signals
+from waypost._os.open_files import raise_files_max
+from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._server.agent.app import Agent, AgentConfig
 from waypost._server.transport.allowed_addresses import Network
 

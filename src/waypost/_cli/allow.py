@@ -29,17 +29,17 @@ from waypost._cli.options import (
 from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
-from waypost._client.variables import NO_NAMESPACE
-from waypost._protocol.admin_wire import AccessRequest, AccessState, IdentityView
-from waypost._protocol.connection_string import connection_text, parse_connection_string
-from waypost._protocol.credentials import SECRET_BYTES, WITHOUT_TOKEN, validate_token
-from waypost._protocol.identities import (
+from waypost._client.settings.variables import NO_NAMESPACE
+from waypost._protocol.access.connection_string import connection_text, parse_connection_string
+from waypost._protocol.access.credentials import SECRET_BYTES, WITHOUT_TOKEN, validate_token
+from waypost._protocol.access.identities import (
     Grants,
     grants_text,
     sha256_of,
     token_of,
     validate_identity_name,
 )
+from waypost._protocol.native.admin_wire import AccessRequest, AccessState, IdentityView
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
 _MODES: Final = {

@@ -12,9 +12,9 @@ from waypost._cli.client_calls import run
 from waypost._cli.options import duration, json_option, server_option
 from waypost._cli.terminal import visible_json
 from waypost._client.admin import read_audit, request_access, request_cluster
-from waypost._protocol import admin_wire, wire
-from waypost._protocol.connection_string import connection_text, parse_connection_string
+from waypost._protocol.access.connection_string import connection_text, parse_connection_string
 from waypost._protocol.json_views import AUDIT_GAPS
+from waypost._protocol.native import admin_wire, wire
 from waypost.errors import Rejected
 
 _ASIDE = ("what", "refused")

@@ -16,11 +16,11 @@ import msgspec
 from waypost._cli import output
 from waypost._cli.terminal import sentence, warn
 from waypost._client.admin import CONNECT_S
-from waypost._client.connection import ClientOrigin, open_connection
-from waypost._protocol import wire
-from waypost._protocol.addresses import Address, parse_addresses
-from waypost._protocol.connection_string import ConnectionString
+from waypost._client.link.connection import ClientOrigin, open_connection
+from waypost._protocol.access.addresses import Address, parse_addresses
+from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.exact_version import exact_version
+from waypost._protocol.native import wire
 from waypost._server.pki.private_files import replace_private
 from waypost.errors import Denied, TimedOut, Unauthenticated, WaypostError
 

@@ -27,8 +27,10 @@ from waypost._cli.recover import recover
 from waypost._cli.secret_output import deliver, output_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import read_status, request_access, request_cluster
-from waypost._client.extras import require_server
-from waypost._protocol.admin_wire import (
+from waypost._client.settings.extras import require_server
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.member_names import validate_member_name
+from waypost._protocol.native.admin_wire import (
     UNREACHABLE,
     AccessRequest,
     ClusterOperation,
@@ -36,8 +38,6 @@ from waypost._protocol.admin_wire import (
     ClusterState,
     MemberView,
 )
-from waypost._protocol.identities import sha256_of
-from waypost._protocol.member_names import validate_member_name
 from waypost._server.pki.cluster_secret import (
     generate_cluster_secret,
     generate_invite,

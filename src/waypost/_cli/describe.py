@@ -16,23 +16,23 @@ from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text
 from waypost._client.registry import core_of
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.diagnostics import (
+from waypost._net.host_port import join_host_port
+from waypost._protocol.health_checks import CheckState
+from waypost._protocol.json_views import instance_view
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.diagnostics import (
     PastChanges,
     PastEvent,
     ServiceDetails,
     ServiceTraffic,
     TrafficFigures,
 )
-from waypost._protocol.health_checks import CheckState
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.json_views import instance_view
+from waypost._protocol.native.wire import Inspect
 from waypost._protocol.overrides import InstanceOverride
-from waypost._protocol.rollouts import RolloutStatus, VersionShare, after_pause
-from waypost._protocol.routing import Split, shares_text, state_text
-from waypost._protocol.statuses import FAILURES, STATUSES
-from waypost._protocol.traffic import sources_text
-from waypost._protocol.wire import Inspect
+from waypost._protocol.reports.statuses import FAILURES, STATUSES
+from waypost._protocol.reports.traffic import sources_text
+from waypost._protocol.routing.rollouts import RolloutStatus, VersionShare, after_pause
+from waypost._protocol.routing.rules import Split, shares_text, state_text
 from waypost._serving.settings import OTHER_PORTS_KEY
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_pickable, lane_name

@@ -22,19 +22,19 @@ from waypost._cli.bundle import write_bundle
 from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option, with_secret
 from waypost._cli.secret_output import require_writable
 from waypost._cli.terminal import sentence
-from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._client.extras import require_server
-from waypost._client.host_names import server_names, try_each
+from waypost._client.link.connection import ClientOrigin, Connection, open_connection
+from waypost._client.settings.extras import require_server
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._consensus.storage.files import open_file, sync_file, write_at
-from waypost._protocol import admin_wire, wire
-from waypost._protocol.addresses import Address, parse_addresses
-from waypost._protocol.admin_wire import ClusterRequest, ClusterState
-from waypost._protocol.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.credentials import WARN_OF_END_MS
+from waypost._net.host_names import server_names, try_each
+from waypost._protocol.access.addresses import Address, parse_addresses
+from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
+from waypost._protocol.access.credentials import WARN_OF_END_MS
 from waypost._protocol.durations import format_time_left
+from waypost._protocol.native import admin_wire, wire
+from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
+from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem
-from waypost._protocol.wire import NodeStatus
 from waypost._server.transport.operator_socket import (
     find_operator_connection_string,
     operator_connection_string,

@@ -14,7 +14,9 @@ from waypost._cli.client_calls import client_command
 from waypost._cli.options import parse_local_time
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import (
+from waypost._net.host_port import join_host_port
+from waypost._protocol.json_views import InstanceView
+from waypost._protocol.native.diagnostics import (
     LIMIT_MAX,
     InstanceEvent,
     PastCallSettings,
@@ -22,10 +24,8 @@ from waypost._protocol.diagnostics import (
     PastEvent,
     PastSplit,
 )
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.json_views import InstanceView
-from waypost._protocol.routing import shares_text, witnesses_of
-from waypost._protocol.wire import Inspect
+from waypost._protocol.native.wire import Inspect
+from waypost._protocol.routing.rules import shares_text, witnesses_of
 
 if TYPE_CHECKING:
     from rich.text import Text

@@ -14,8 +14,8 @@ from waypost._cli.options import duration
 from waypost._cli.overrides import UNDO_DRAIN, instance_command
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
-from waypost._protocol.commands import Deregister
-from waypost._protocol.wire import Inspect, ServiceSummary
+from waypost._protocol.native.commands import Deregister
+from waypost._protocol.native.wire import Inspect, ServiceSummary
 from waypost.errors import Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey, is_pickable
 

@@ -13,7 +13,7 @@ import click
 from click.core import ParameterSource
 
 from waypost._cli.terminal import warn
-from waypost._protocol.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
 
 
 class Needs(NamedTuple):

@@ -110,7 +110,7 @@ def namespace_option(command: _F) -> _F:
 def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | None) -> str | None:
     if text is None:
         return None
-    from waypost._client.namespace import chosen_namespace
+    from waypost._client.settings.namespace import chosen_namespace
 
     # An unset shell variable must not select the services outside all namespaces.
     if text == "":
@@ -198,7 +198,7 @@ def _by_socket(data_dir: Path | None) -> str:
 
 def with_secret(server: str, secret_file: str) -> str:
     """Return a connection string for the addresses in ``server``, with an operator token."""
-    from waypost._protocol.connection_string import connection_text, parse_connection_string
+    from waypost._protocol.access.connection_string import connection_text, parse_connection_string
     from waypost._server.pki.cluster_secret import read_cluster_secret
     from waypost._server.pki.operator_token import operator_token
 

@@ -15,11 +15,11 @@ import msgspec
 
 from waypost._cli.options import is_json_chosen
 from waypost._cli.terminal import echo, visible, visible_json
-from waypost._protocol.diagnostics import ServiceState
+from waypost._net.host_port import join_host_port
 from waypost._protocol.durations import format_time_left
 from waypost._protocol.health_checks import CheckState, CheckStatus
-from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import SILENCE_TEXTS, InstanceView, instance_view
+from waypost._protocol.native.diagnostics import ServiceState
 from waypost._protocol.problems import NodeProblem
 from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, InstanceKey, Record, Role
 

@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.host_names import address_family
-from waypost._protocol.host_port import join_host_port
+from waypost._net.host_names import address_family
+from waypost._net.host_port import join_host_port
 from waypost._serving.sockets import listening_process
 
 _PROC: Final = Path("/proc")

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from waypost._cli.options import address_option, json_option, namespace_option, with_options
-from waypost._client.extras import require_proxy
-from waypost._client.variables import LANE_VARIABLE, NAMESPACE_VARIABLE, NO_NAMESPACE
+from waypost._client.settings.extras import require_proxy
+from waypost._client.settings.variables import LANE_VARIABLE, NAMESPACE_VARIABLE, NO_NAMESPACE
 from waypost._proxy.upstreams import LOOPBACK, Upstream, open_fixed
 
 if TYPE_CHECKING:
@@ -95,9 +95,9 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     from waypost._cli.client_log import log_events, log_warnings
     from waypost._cli.output import print_event
     from waypost._cli.systemd import notify_systemd
-    from waypost._client import signals
-    from waypost._client.lanes import own_lane
-    from waypost._client.options import connect_options
+    from waypost._client.settings.lanes import own_lane
+    from waypost._client.settings.options import connect_options
+    from waypost._os import signals
 
     async def wait_for_stop(server: "Proxy") -> None:
         signals.on_signals({*signals.STOP, *signals.HANGUP}, lambda _: server.stop())

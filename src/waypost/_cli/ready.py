@@ -12,11 +12,11 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import duration
 from waypost._cli.terminal import warn
-from waypost._client.lanes import name_in_lane
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
-from waypost._client.variables import VERSION_VARIABLE
-from waypost._protocol.readiness import ReadyRequest, ReadyState, ReadyStatus
+from waypost._client.settings.lanes import name_in_lane
+from waypost._client.settings.variables import VERSION_VARIABLE
+from waypost._protocol.routing.readiness import ReadyRequest, ReadyState, ReadyStatus
 from waypost.model._names import command_argument
 
 _EXIT_CODES: Final[dict[ReadyState, int]] = {

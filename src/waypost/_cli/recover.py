@@ -9,7 +9,7 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.options import json_option
 from waypost._cli.terminal import echo
-from waypost._client.extras import require_server
+from waypost._client.settings.extras import require_server
 
 if TYPE_CHECKING:
     from waypost._server.cluster.disaster_recovery import Recovery, Survivor

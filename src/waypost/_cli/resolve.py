@@ -13,9 +13,9 @@ from waypost._cli.client_calls import client_command
 from waypost._cli.options import Word, distinct_keys, pair
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
-from waypost._client.rng import random
+from waypost._os.rng import random
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance, Unauthenticated, UnknownService, did_you_mean
 from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable, lane_name, validate_lane
 

@@ -17,10 +17,15 @@ from waypost._cli.output import styled
 from waypost._cli.terminal import warn
 from waypost._client.rollouts import follow
 from waypost._protocol.durations import format_duration
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutStatus, VersionFigures, after_pause, after_rejection
-from waypost._protocol.routing import state_text
-from waypost._protocol.traffic import sources_text
+from waypost._protocol.reports.traffic import sources_text
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rollouts import (
+    RolloutStatus,
+    VersionFigures,
+    after_pause,
+    after_rejection,
+)
+from waypost._protocol.routing.rules import state_text
 from waypost.errors import Denied, Invalid, Overloaded
 from waypost.model._names import command_argument
 

@@ -8,8 +8,13 @@ from waypost._cli import output
 from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import ServiceHealth, ServiceState, TrafficList, TrafficSummary
-from waypost._protocol.wire import Inspect, ServiceSummary
+from waypost._protocol.native.diagnostics import (
+    ServiceHealth,
+    ServiceState,
+    TrafficList,
+    TrafficSummary,
+)
+from waypost._protocol.native.wire import Inspect, ServiceSummary
 from waypost.model import is_lane, split_lane
 
 

@@ -17,7 +17,7 @@ from waypost._consensus.storage.files import sync_file, sync_to_disk
 from waypost.errors import CorruptData, WaypostError
 
 if TYPE_CHECKING:
-    from waypost._protocol.wire import Consistency
+    from waypost._protocol.native.wire import Consistency
     from waypost._server.cluster.inspection import (
         Contents,
         DirectoryContents,

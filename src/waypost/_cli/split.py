@@ -14,8 +14,8 @@ from waypost._cli.client_calls import client_command, in_namespace
 from waypost._cli.terminal import echo, warn
 from waypost._client.registry import core_of
 from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.offers import Offers
-from waypost._protocol.routing import (
+from waypost._protocol.routing.offers import Offers
+from waypost._protocol.routing.rules import (
     RoutingRule,
     Split,
     shares_text,

@@ -9,7 +9,7 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, shown_server
 from waypost._cli.terminal import echo, visible
-from waypost._protocol.wire import NodeStatus, SiteStatus
+from waypost._protocol.native.wire import NodeStatus, SiteStatus
 
 
 @click.command(short_help="Show the problems of the registry and its services.")

@@ -13,7 +13,7 @@ from waypost._cli import exits
 from waypost._cli.options import Word, duration, json_option
 from waypost._cli.output import is_for_people, print_json, print_list
 from waypost._cli.terminal import is_writable
-from waypost._client import signals
+from waypost._os import signals
 
 if TYPE_CHECKING:
     from waypost._server.sync.backend import Backend

@@ -9,10 +9,10 @@ from waypost._cli.client_calls import run
 from waypost._cli.options import anyway_option, duration, json_option, pair, server_option
 from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access
-from waypost._protocol.admin_wire import AccessRequest, Ended
-from waypost._protocol.claims import NAME
-from waypost._protocol.identities import Grants, grants_text
-from waypost._protocol.trust_rules import LIFETIME_MS, TrustRule
+from waypost._protocol.access.claims import NAME
+from waypost._protocol.access.identities import Grants, grants_text
+from waypost._protocol.access.trust_rules import LIFETIME_MS, TrustRule
+from waypost._protocol.native.admin_wire import AccessRequest, Ended
 
 
 @click.group(short_help="Let workloads log in with their platform's identity.")

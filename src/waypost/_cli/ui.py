@@ -27,8 +27,8 @@ from waypost._cli import exits, output
 from waypost._cli.options import server_option
 from waypost._cli.terminal import echo, sentence
 from waypost._client.admin import read_certificate, read_status
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.ip import is_loopback
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.connection_string import parse_connection_string
 from waypost.errors import Unavailable, WaypostError
 
 KEY_HEADER: Final = "X-Waypost-Key"

@@ -5,7 +5,7 @@ from collections.abc import Collection
 from typing import Final
 
 from waypost._cli.terminal import warn
-from waypost._client.variables import VARIABLES
+from waypost._client.settings.variables import VARIABLES
 from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_"

@@ -23,11 +23,11 @@ import click
 from waypost._cli.options import SERVER_DEFAULT, is_given
 from waypost._cli.terminal import warn
 from waypost._client.admin import read_certificate
-from waypost._protocol.certificates import generate_key, key_pem, signing_request
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.host_port import join_host_port, parse_host_port
-from waypost._protocol.identities import sha256_of
-from waypost._protocol.ip import is_loopback
+from waypost._net.host_port import join_host_port, parse_host_port
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.certificates import generate_key, key_pem, signing_request
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.xds_nodes import NAMESPACE_PREFIX
 from waypost._server.pki.private_files import replace_private
 from waypost.model import validate_namespace

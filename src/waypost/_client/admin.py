@@ -8,17 +8,17 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._client.failover import unreachable
-from waypost._protocol import admin_wire, wire
-from waypost._protocol.addresses import Address
-from waypost._protocol.configuration import (
+from waypost._client.link.connection import ClientOrigin, Connection, open_connection
+from waypost._client.link.failover import unreachable
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.addresses import Address
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.native import admin_wire, wire
+from waypost._protocol.native.configuration import (
     ConfigurationRequest,
     ConfigurationResult,
     decode_configuration_result,
 )
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.ip import is_loopback
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 
 CONNECT_S: Final = 3.0

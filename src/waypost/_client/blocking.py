@@ -16,18 +16,18 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from waypost._balance import AffinityKey, PolicyFunction, PolicyName
-from waypost._client.check import Check
+from waypost._client.consumer.live_views import ChangeQueue
+from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.core import ClientCore, open_core
-from waypost._client.crashes import crash_of
-from waypost._client.desired_state import RegistrationState
-from waypost._client.fork_safe import ForkSafeClient
-from waypost._client.lanes import lane_or
-from waypost._client.live_views import ChangeQueue
-from waypost._client.options import ConnectOptions
-from waypost._client.registration import Registration, note_crash, request_of
+from waypost._client.provider.check import Check
+from waypost._client.provider.desired_state import RegistrationState
+from waypost._client.provider.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
-from waypost._client.service import LiveService, StartedCall
-from waypost._client.thread import OnClientLoop, client_loop_of
+from waypost._client.settings.lanes import lane_or
+from waypost._client.settings.options import ConnectOptions
+from waypost._os.client_thread import OnClientLoop, client_loop_of
+from waypost._os.crashes import crash_of
+from waypost._os.fork_safe import ForkSafeClient
 from waypost._protocol.mcp_a2a.keys import Description
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent

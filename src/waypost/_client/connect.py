@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 from waypost._client.blocking import BlockingRegistry
 from waypost._client.core import open_core
-from waypost._client.options import (
+from waypost._client.registry import Registry
+from waypost._client.settings.options import (
     CONNECT_TIMEOUT_S,
     TIMEOUT_S,
     ConnectOptions,
     connect_options,
 )
-from waypost._client.registry import Registry
-from waypost._protocol.concealed import conceal
+from waypost._os.concealed import conceal
 
 
 def connect(

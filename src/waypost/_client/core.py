@@ -9,22 +9,22 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from waypost._client.application import SafeLogger
-from waypost._client.connection import Connection
-from waypost._client.consumer_core import ConsumerCore
-from waypost._client.desired_state import error_of
-from waypost._client.loop_watchdog import LoopWatchdog
-from waypost._client.options import ConnectOptions
-from waypost._client.registration import Registration, drain_to_stop
-from waypost._client.request_sender import RequestSender
-from waypost._client.session import ClientSession
-from waypost._client.thread import ClientLoop, on_client_loop, open_client
-from waypost._client.write_sender import WriteSender
-from waypost._protocol import agent_wire, wire
-from waypost._protocol.attempts import AttemptReport, ReportReceipt, decode_receipt
-from waypost._protocol.commands import Refused, ServiceCommand
-from waypost._protocol.readiness import ReadyRequest, ReadyStatus, decode_ready_status
-from waypost._protocol.rollouts import RolloutRequest, RolloutStatus, decode_rollout_status
+from waypost._client.consumer.consumer_core import ConsumerCore
+from waypost._client.link.connection import Connection
+from waypost._client.link.request_sender import RequestSender
+from waypost._client.link.write_sender import WriteSender
+from waypost._client.provider.desired_state import error_of
+from waypost._client.provider.registration import Registration, drain_to_stop
+from waypost._client.provider.session import ClientSession
+from waypost._client.settings.options import ConnectOptions
+from waypost._os.client_thread import ClientLoop, on_client_loop, open_client
+from waypost._os.loop_watchdog import LoopWatchdog
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.native import agent_wire, wire
+from waypost._protocol.native.commands import Refused, ServiceCommand
+from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt, decode_receipt
+from waypost._protocol.routing.readiness import ReadyRequest, ReadyStatus, decode_ready_status
+from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus, decode_rollout_status
 from waypost.errors import TimedOut, Unavailable, WaypostError
 
 log = SafeLogger("waypost.client")

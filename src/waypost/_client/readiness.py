@@ -6,7 +6,7 @@ from typing import Final
 
 from waypost._client.core import ClientCore
 from waypost._client.rollouts import POLL_S
-from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyStatus
+from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyStatus
 from waypost.errors import WaypostError
 
 _FIRST_POLL_S: Final = 0.05

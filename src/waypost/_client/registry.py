@@ -1,7 +1,7 @@
 """Asyncio client for registering, resolving and watching services.
 
 A ``Registry`` uses one session and one connection for all operations. Its methods can be awaited
-from any event loop, but always run on the client's own loop (see ``thread``).
+from any event loop, but always run on the client's own loop (see ``client_thread``).
 """
 
 import asyncio
@@ -16,8 +16,26 @@ import msgspec
 
 from waypost._balance import PolicyFunction, PolicyName
 from waypost._balance.load_weights import REPORT_S
-from waypost._client.application import SafeLogger
-from waypost._client.arguments import (
+from waypost._client.consumer.live_views import Watch
+from waypost._client.consumer.service import LiveService, Service
+from waypost._client.consumer.service_cache import (
+    STALE_MS,
+    CachedService,
+    is_older,
+    outranks_backup,
+    site_ages_ms,
+)
+from waypost._client.core import ClientCore
+from waypost._client.link.connection import Connection
+from waypost._client.provider.check import Check
+from waypost._client.provider.desired_state import HOST_TO_FIND
+from waypost._client.provider.registration import (
+    PendingRegistration,
+    Registration,
+    RegistrationRequest,
+)
+from waypost._client.rollouts import follow
+from waypost._client.settings.arguments import (
     CONSISTENCIES,
     query_of,
     validate_choice,
@@ -27,45 +45,36 @@ from waypost._client.arguments import (
     validate_tags,
     validate_types,
 )
-from waypost._client.check import Check
-from waypost._client.connection import Connection
-from waypost._client.core import ClientCore
-from waypost._client.crashes import crash_of
-from waypost._client.desired_state import HOST_TO_FIND
-from waypost._client.lanes import name_in_lane
-from waypost._client.live_views import Watch
-from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
-from waypost._client.rollouts import follow
-from waypost._client.service import LiveService, Service
-from waypost._client.service_cache import (
-    STALE_MS,
-    CachedService,
-    is_older,
-    outranks_backup,
-    site_ages_ms,
-)
-from waypost._client.thread import (
+from waypost._client.settings.lanes import name_in_lane
+from waypost._client.settings.variables import VERSION_VARIABLE
+from waypost._os.client_thread import (
     client_loop_of,
     on_client_loop,
 )
-from waypost._client.variables import VERSION_VARIABLE
-from waypost._protocol import provider_wire, wire
-from waypost._protocol.commands import (
+from waypost._os.crashes import crash_of
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.mcp_a2a.keys import Description
+from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import (
     Deregister,
     OperatorValues,
     Override,
     OverrideField,
     SetRouting,
 )
-from waypost._protocol.mcp_a2a.keys import Description
-from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.native.wire import ServiceSummary
 from waypost._protocol.overrides import OverrideList
-from waypost._protocol.queries import select
-from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
-from waypost._protocol.rollouts import RolloutList, RolloutRequest, RolloutStatus, omitted_fields
-from waypost._protocol.routing import RoutingRule, SplitList, validate_rule
-from waypost._protocol.unconfirmed import is_awaited
-from waypost._protocol.wire import ServiceSummary
+from waypost._protocol.routing.queries import select
+from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
+from waypost._protocol.routing.rollouts import (
+    RolloutList,
+    RolloutRequest,
+    RolloutStatus,
+    omitted_fields,
+)
+from waypost._protocol.routing.rules import RoutingRule, SplitList, validate_rule
+from waypost._protocol.routing.unconfirmed import is_awaited
 from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,

@@ -1,1 +1,1 @@
-"""The code that the server and the proxy share to serve many connections."""
+"""Addresses, name lookups, TLS and HTTP, for the client, the proxy and the server."""

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.host_port import join_host_port
+from waypost._net.host_port import join_host_port
 from waypost._protocol.schemes import SCHEMES, declares_tls, scheme_of
 from waypost.model import Instance
 from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX, WEIGHT_MAX

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.credentials import JWT_CHARS_MAX
+from waypost._protocol.access.credentials import JWT_CHARS_MAX
 from waypost.errors import Invalid
 from waypost.model import Instance, Query, _limits, validate_instance, validate_query
 from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING_CHARS_MAX

@@ -12,7 +12,7 @@ import hashlib
 import re
 from typing import Final
 
-from waypost._protocol.host_port import join_host_port
+from waypost._net.host_port import join_host_port
 from waypost.model import Instance
 
 _NAME_CHARS_MAX: Final = 12

@@ -22,7 +22,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._protocol.host_port import parse_host_port
+from waypost._net.host_port import parse_host_port
 from waypost.errors import Invalid
 from waypost.model import (
     Health,

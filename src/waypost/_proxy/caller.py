@@ -5,7 +5,7 @@ from time import monotonic
 from typing import Final
 
 from waypost._calls.open_websocket import OpenWebSocket
-from waypost._protocol.traffic import PATIENCE_S
+from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.connection import Connection
 from waypost._proxy.errors import bad_request
 from waypost._proxy.exchange import Exchange

@@ -6,9 +6,9 @@ import ssl
 from typing import Final
 
 from waypost._balance import Outcome
-from waypost._protocol.destinations import Destination
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.os_errors import failure_reason
+from waypost._net.host_port import join_host_port
+from waypost._net.os_errors import failure_reason
+from waypost._protocol.calls.destinations import Destination
 
 _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
     "http_request_error": (400, "client_error"),

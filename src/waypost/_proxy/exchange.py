@@ -9,10 +9,10 @@ from time import monotonic
 
 from waypost._calls.open_body import OpenBody
 from waypost._calls.reuse import is_event_stream
-from waypost._client.lanes import Mark, mark_of
-from waypost._protocol.destinations import Destination
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.statuses import RESET
+from waypost._client.settings.lanes import Mark, mark_of
+from waypost._net.host_port import join_host_port
+from waypost._protocol.calls.destinations import Destination
+from waypost._protocol.reports.statuses import RESET
 from waypost._proxy.connection import BUFFER_BYTES, Connection
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.hosts import Hosts, through_proxy

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Final
 
-from waypost._protocol.destinations import Destination
-from waypost._protocol.host_port import parse_host_port
-from waypost._protocol.ip import is_loopback
+from waypost._net.host_port import parse_host_port
+from waypost._net.ip import is_loopback
+from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError, bad_request
 from waypost._proxy.messages import Request
 

@@ -9,8 +9,8 @@ from waypost._balance import TrackedEndpoint
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
-from waypost._protocol.destinations import Destination
-from waypost._protocol.traffic import PATIENCE_S
+from waypost._protocol.calls.destinations import Destination
+from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.connection import BUFFER_BYTES
 from waypost._proxy.errors import ProxyError, bad_request
 from waypost._proxy.instance import Borrower, ConnectionPool, InstanceConnection

@@ -11,8 +11,8 @@ from typing import Protocol
 from waypost._balance import TrackedEndpoint
 from waypost._calls.instance_pools import UNUSED_S
 from waypost._calls.reuse import is_too_old, reuse_of
-from waypost._protocol.call_target import TARGET_HEADER, target_of
-from waypost._protocol.destinations import Destination
+from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
+from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.connection import BUFFER_BYTES, Connection, Connections
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.messages import Request, Response, ResponseParser

@@ -13,8 +13,8 @@ from typing import Final
 import httptools
 import msgspec
 
-from waypost._net.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
-from waypost._protocol.call_target import TARGET_HEADER
+from waypost._net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
+from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._proxy.errors import ProxyError, bad_request
 
 HEAD_BYTES_MAX: Final = 1 << 20

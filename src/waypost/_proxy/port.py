@@ -14,12 +14,12 @@ from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.loops import AsyncCall
 from waypost._calls.route import Route
-from waypost._client.application import SafeLogger
-from waypost._client.lanes import Mark, mark_of
-from waypost._client.service import StartedCall
-from waypost._client.tls_transport import TlsTransport
-from waypost._log_limit import LogLimit
-from waypost._protocol.destinations import Destination
+from waypost._client.consumer.service import StartedCall
+from waypost._client.settings.lanes import Mark, mark_of
+from waypost._net.tls import TlsTransport
+from waypost._os.log_limit import LogLimit
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost._proxy.connection import Connection, Connections
 from waypost._proxy.errors import ProxyError, connect_error

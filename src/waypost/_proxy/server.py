@@ -12,7 +12,7 @@ from typing import Self
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import SWEEP_S
 from waypost._net.event_loop import new_event_loop
-from waypost._net.open_files import raise_files_max
+from waypost._os.open_files import raise_files_max
 from waypost._proxy.caller import CallerConnection
 from waypost._proxy.port import LocalPort
 from waypost._proxy.tunnel import TcpCaller

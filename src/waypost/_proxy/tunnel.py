@@ -9,10 +9,10 @@ from waypost._calls.open_body import OpenBody
 from waypost._calls.open_websocket import OpenWebSocket
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
-from waypost._client.lanes import mark_of
-from waypost._protocol.destinations import tcp_destination_of
-from waypost._protocol.statuses import RESET
-from waypost._protocol.traffic import PATIENCE_S
+from waypost._client.settings.lanes import mark_of
+from waypost._protocol.calls.destinations import tcp_destination_of
+from waypost._protocol.reports.statuses import RESET
+from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.connection import Connection, Connections
 from waypost._proxy.errors import ProxyError
 from waypost._proxy.port import LocalPort, ProxyCall

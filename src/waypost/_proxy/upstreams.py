@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from waypost._protocol.destinations import full_host_of
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.os_errors import failure_reason
-from waypost._protocol.service_hosts import parse_service_host
+from waypost._net.host_port import join_host_port
+from waypost._net.os_errors import failure_reason
+from waypost._protocol.calls.destinations import full_host_of
+from waypost._protocol.calls.service_hosts import parse_service_host
 from waypost.errors import Invalid
 from waypost.model import validate_service
 

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from waypost._net.event_loop import new_standard_loop
-from waypost._protocol.diagnostics import BackupSchedule
-from waypost._protocol.host_port import join_host_port, split_host_port
-from waypost._protocol.ip import is_loopback
+from waypost._net.host_port import join_host_port, split_host_port
+from waypost._net.ip import is_loopback
+from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.cluster.first_secret import open_keys

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.ip import is_loopback
+from waypost._net.ip import is_loopback
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.cluster.startup import NodeConfig

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from waypost._protocol.agent_wire import AgentQuery, AgentReply
-from waypost._protocol.credentials import AuthMode
-from waypost._protocol.host_port import join_host_port, split_host_port
+from waypost._net.host_port import join_host_port, split_host_port
+from waypost._protocol.access.credentials import AuthMode
+from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.api.xds.packages import require_xds

@@ -14,7 +14,7 @@ import struct
 import sys
 from typing import Any, Final, NamedTuple
 
-from waypost._protocol.concealed import conceal, reveal
+from waypost._os.concealed import conceal, reveal
 
 CHANNEL_VARIABLE: Final = "_WAYPOST_RUN_SECRET"
 """The "ADDRESS SECRET SERVICE" of ``waypost run``. Debug pages hide variables with such a name."""

@@ -9,8 +9,8 @@ import select
 from contextlib import suppress
 from typing import Any
 
-from waypost._client.forks import running_uwsgi
-from waypost._client.os_threads import unpatched
+from waypost._os.forks import running_uwsgi
+from waypost._os.threads import unpatched
 
 
 def has_left_asgi(send: object) -> bool:

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 from types import CellType, FunctionType
 from typing import Any, Final, cast
 
-from waypost._client import consumer_name
-from waypost._client.os_threads import refuse_eventlet
-from waypost._protocol.concealed import reveal
-from waypost._protocol.static_instances import is_static
+from waypost._client.consumer import consumer_name
+from waypost._os.concealed import reveal
+from waypost._os.threads import refuse_eventlet
+from waypost._protocol.access.static_instances import is_static
 from waypost._serving.load_meter import LoadMeter
 from waypost._serving.settings import Settings, given, read_variables
 from waypost._serving.target_check import HookedService

@@ -15,25 +15,25 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, Literal
 
-from waypost._client.application import SafeLogger
 from waypost._client.core import ClientCore
-from waypost._client.crashes import crash_at_exit
-from waypost._client.namespace import verbatim
-from waypost._client.options import connect_options
-from waypost._client.readiness import follow_readiness
-from waypost._client.registration import (
+from waypost._client.provider.registration import (
     Registration,
     drain_to_stop,
     note_crash,
     refusal_of,
     request_of,
 )
+from waypost._client.readiness import follow_readiness
 from waypost._client.registry import Registry
-from waypost._client.tasks import cancel_and_wait, start_task, wait_for_event
-from waypost._client.variables import NOT_REGISTERED
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.provider_wire import Drained
-from waypost._protocol.readiness import REASONS, ReadyRequest, ReadyState
+from waypost._client.settings.namespace import verbatim
+from waypost._client.settings.options import connect_options
+from waypost._client.settings.variables import NOT_REGISTERED
+from waypost._net.host_port import join_host_port
+from waypost._os.crashes import crash_at_exit
+from waypost._os.safe_logging import SafeLogger
+from waypost._os.tasks import cancel_and_wait, start_task, wait_for_event
+from waypost._protocol.native.provider_wire import Drained
+from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyState
 from waypost._serving.messages import InFlight
 from waypost._serving.ready_port import ReadyPort
 from waypost._serving.settings import WARN_S, Settings

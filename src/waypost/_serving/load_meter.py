@@ -20,12 +20,12 @@ from math import log1p
 from time import monotonic_ns
 from typing import Final, Literal
 
-from waypost._client.application import never_raises, report_fault
-from waypost._client.variables import TRAFFIC_VARIABLE, is_on
-from waypost._protocol.counter_lock import counter_lock
-from waypost._protocol.statuses import CANCELED, FAILURES
-from waypost._protocol.tally import OVERDUE, AttemptKey, Tally, bucket_for
-from waypost._protocol.traffic import OVERDUE_S, bucket_of
+from waypost._client.settings.variables import TRAFFIC_VARIABLE, is_on
+from waypost._os.counter_lock import counter_lock
+from waypost._os.safe_logging import never_raises, report_fault
+from waypost._protocol.reports.statuses import CANCELED, FAILURES
+from waypost._protocol.reports.tally import OVERDUE, AttemptKey, Tally, bucket_for
+from waypost._protocol.reports.traffic import OVERDUE_S, bucket_of
 from waypost._serving.messages import InFlight
 from waypost._serving.request_kinds import RequestKind
 from waypost.model import LoadReport

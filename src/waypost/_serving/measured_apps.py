@@ -12,10 +12,16 @@ from http import HTTPStatus
 from math import inf
 from typing import Any, cast
 
-from waypost._client.lanes import LaneScope, may_inherit_lane
-from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
-from waypost._protocol.call_target import MISDIRECTED, PROBE_HEADER, TARGET_HEADER
-from waypost._protocol.statuses import CANCELED, EXCEPTION, RESET, status_of_close, status_of_http
+from waypost._client.settings.lanes import LaneScope, may_inherit_lane
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.calls.call_target import MISDIRECTED, PROBE_HEADER, TARGET_HEADER
+from waypost._protocol.reports.statuses import (
+    CANCELED,
+    EXCEPTION,
+    RESET,
+    status_of_close,
+    status_of_http,
+)
 from waypost._serving.departed_callers import has_left_asgi, has_left_wsgi
 from waypost._serving.hook import Hook
 from waypost._serving.load_meter import NOTICEABLE_NS, MeasuredRequest

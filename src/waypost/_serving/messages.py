@@ -11,8 +11,8 @@ from typing import Any, Final, Literal, NamedTuple, cast
 
 import msgspec
 
-from waypost._protocol.concealed import reveal
-from waypost._protocol.tally import AttemptKey
+from waypost._os.concealed import reveal
+from waypost._protocol.reports.tally import AttemptKey
 from waypost._serving.settings import Settings
 from waypost._serving.sockets import Listening
 from waypost.model import LoadReport

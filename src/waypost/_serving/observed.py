@@ -16,15 +16,15 @@ from typing import Final, cast
 import msgspec
 
 from waypost._balance.load_weights import REPORT_S
-from waypost._client.application import SafeLogger
-from waypost._client.check import Check
 from waypost._client.core import ClientCore
-from waypost._client.forks import close_in_children
-from waypost._client.registration import Registration
+from waypost._client.provider.check import Check
+from waypost._client.provider.registration import Registration
 from waypost._client.registry import TTL_DEFAULT_S
-from waypost._protocol import wire
-from waypost._protocol.concealed import conceal, reveal
+from waypost._os.concealed import conceal, reveal
+from waypost._os.forks import close_in_children
+from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._protocol.native import wire
 from waypost._serving.channel import foreign_peer
 from waypost._serving.connections import FIRST_PAUSE_S, Connections, is_closed
 from waypost._serving.lifecycle import Server

@@ -13,9 +13,9 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from waypost._client.application import SafeLogger
-from waypost._client.forks import after_fork, close_in_children
-from waypost._client.os_threads import Flag, OsLock, start_thread
+from waypost._os.forks import after_fork, close_in_children
+from waypost._os.safe_logging import SafeLogger
+from waypost._os.threads import Flag, OsLock, start_thread
 from waypost._serving.channel import ChannelAddress, connect, parent_owners
 from waypost._serving.hook import Hook
 from waypost._serving.messages import Active, Phase, Poll, Report, State, decode_poll, encode

@@ -14,10 +14,10 @@ from time import monotonic
 from typing import Final
 from zlib import crc32
 
-from waypost._client.forks import after_fork
-from waypost._client.os_threads import Flag, OsLock
-from waypost._client.thread import ClientLoop, has_closed, open_client
-from waypost._protocol.concealed import conceal, reveal
+from waypost._os.client_thread import ClientLoop, has_closed, open_client
+from waypost._os.concealed import conceal, reveal
+from waypost._os.forks import after_fork
+from waypost._os.threads import Flag, OsLock
 from waypost._serving.channel import ChannelAddress, listen
 from waypost._serving.lifecycle import RESPONSE_TIMEOUT_S, Ending, Events, Lifecycle
 from waypost._serving.observed import ObservedServer

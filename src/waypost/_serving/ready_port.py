@@ -10,8 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from waypost._client.forks import after_fork, close_in_children
-from waypost._protocol.readiness import REASONS
+from waypost._os.forks import after_fork, close_in_children
+from waypost._protocol.routing.readiness import REASONS
 from waypost._serving.sockets import open_ready_port
 
 _REQUEST_S: Final = 5.0

@@ -7,7 +7,7 @@ therefore make the new version look better than it is.
 from collections.abc import Callable
 from typing import Final, Literal
 
-from waypost._protocol.call_target import PROBE_HEADER
+from waypost._protocol.calls.call_target import PROBE_HEADER
 
 RequestKind = Literal["call", "marked", "probe"]
 """Traffic reports omit probes, and count the calls that are marked with a lane apart."""

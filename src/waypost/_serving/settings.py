@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from waypost._client.lanes import name_in_lane
-from waypost._client.variables import (
+from waypost._client.settings.lanes import name_in_lane
+from waypost._client.settings.variables import (
     HOST_VARIABLE,
     LANE_VARIABLE,
     NAMESPACE_VARIABLE,
@@ -17,7 +17,7 @@ from waypost._client.variables import (
     is_on,
 )
 from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._protocol.concealed import conceal, reveal
+from waypost._os.concealed import conceal, reveal
 from waypost._serving.sockets import Listening
 from waypost.errors import Invalid
 from waypost.model import lane_name, split_lane

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from waypost._net.ip import is_loopback
 from waypost._protocol.instance_address import EVERYWHERE
-from waypost._protocol.ip import is_loopback
 from waypost.errors import Invalid
 
 _PROC: Final = Path("/proc")

@@ -17,8 +17,8 @@ from importlib import import_module
 from types import FrameType
 from typing import Any
 
-from waypost._client.application import never_raises, own_threads
-from waypost._client.os_threads import Flag, has_greenlets, start_thread
+from waypost._os.safe_logging import never_raises, own_threads
+from waypost._os.threads import Flag, has_greenlets, start_thread
 
 
 class StopSignal:

@@ -16,7 +16,7 @@ from typing import Final
 from urllib.parse import unquote
 from weakref import WeakSet
 
-from waypost._protocol.call_target import REJECTED_HEADER
+from waypost._protocol.calls.call_target import REJECTED_HEADER
 from waypost._serving.sockets import Listening
 from waypost.errors import Invalid
 from waypost.model import namespace_of, qualified, split_lane, validate_service
@@ -83,8 +83,8 @@ class HookedService:
         """Return True if a host leads to this server, given that the port does."""
         if host == self._host:
             return True
-        from waypost._client.host_names import is_ip_address
-        from waypost._client.own_host import may_be_local
+        from waypost._client.provider.own_host import may_be_local
+        from waypost._net.host_names import is_ip_address
 
         if not is_ip_address(host):  # A lookup would block, so only recognize the machine's names.
             names = "localhost", gethostname().lower().split(".")[0]
@@ -133,7 +133,7 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
     if not is_own_port or any(hook.may_share_server(o, port) for hook in own for o in others):
         return ""
     # Few workers ever get here, and the others do not import the client.
-    from waypost._client.desired_state import is_registered_here
+    from waypost._client.provider.desired_state import is_registered_here
 
     if is_registered_here(service, port):
         return ""

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from waypost._protocol.statuses import status_of_close
+from waypost._protocol.reports.statuses import status_of_close
 from waypost._serving.load_meter import MeasuredRequest
 
 

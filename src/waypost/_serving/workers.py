@@ -20,11 +20,11 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.application import SafeLogger
-from waypost._client.forks import running_uwsgi
-from waypost._client.os_threads import OsLock
-from waypost._file_locks import ByteLock
-from waypost._protocol.readiness import ReadyState
+from waypost._os.file_locks import ByteLock
+from waypost._os.forks import running_uwsgi
+from waypost._os.safe_logging import SafeLogger
+from waypost._os.threads import OsLock
+from waypost._protocol.routing.readiness import ReadyState
 
 log = SafeLogger("waypost.integrations")
 

@@ -3,11 +3,16 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 
-from waypost._client.arguments import validate_choice, validate_meta, validate_tags, validate_types
-from waypost._client.check import Check, validate_checks
-from waypost._protocol.concealed import conceal
+from waypost._client.provider.check import Check, validate_checks
+from waypost._client.settings.arguments import (
+    validate_choice,
+    validate_meta,
+    validate_tags,
+    validate_types,
+)
+from waypost._os.concealed import conceal
 from waypost._protocol.mcp_a2a.keys import Description
-from waypost._protocol.readiness import REASONS, is_readiness_url
+from waypost._protocol.routing.readiness import REASONS, is_readiness_url
 from waypost._serving.settings import given, service_of
 from waypost.errors import Invalid, did_you_mean
 from waypost.integrations._patches import automatic

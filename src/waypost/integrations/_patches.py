@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, Final
 
-from waypost._client.variables import NO_PATCH_VARIABLE
+from waypost._client.settings.variables import NO_PATCH_VARIABLE
 
 CLIENT_PATCHES: Final[dict[str, str]] = {
     "aiohttp": "aiohttp._client_patch",
@@ -81,7 +81,7 @@ def library_of(module: str) -> str:
 
 def warn(message: str) -> None:
     """Log a warning. Most processes never do, so the logger is imported only now."""
-    from waypost._client.application import SafeLogger
+    from waypost._os.safe_logging import SafeLogger
 
     SafeLogger("waypost.integrations").warning(message)
 

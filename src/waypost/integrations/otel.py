@@ -8,7 +8,7 @@ from opentelemetry import metrics, trace
 
 from waypost import __version__
 from waypost._calls.report import CallReport, observers
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_port import split_host_port
 
 __all__ = ["instrument"]
 

@@ -44,7 +44,7 @@ def registry() -> "RegistryContext":
     Raises:
         Rejected: The server is not installed, or cannot run on this platform.
     """
-    from waypost._client.extras import require_server
+    from waypost._client.settings.extras import require_server
 
     require_server()
     from waypost.testing._registry import RegistryContext

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
-from waypost._client.namespace import chosen_namespace
-from waypost._protocol.commands import Expire
-from waypost._protocol.host_port import join_host_port
+from waypost._client.settings.namespace import chosen_namespace
+from waypost._net.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.wire import DEADLINE_MS, PINGS_PER_LEASE
+from waypost._protocol.native.commands import Expire
+from waypost._protocol.native.wire import DEADLINE_MS, PINGS_PER_LEASE
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import Server

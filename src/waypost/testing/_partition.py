@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from waypost._protocol import provider_wire, wire
-from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._server.api.native.connection import NativeConnection
 from waypost.errors import ProtocolViolation
 from waypost.model._limits import REQUEST_BYTES_MAX

@@ -32,7 +32,7 @@ def waypost_registry(
         The running registry.
     """
     from waypost._calls.balancer import close_shared_clients
-    from waypost._client.extras import server_problem
+    from waypost._client.settings.extras import server_problem
     from waypost.testing import registry
 
     if problem := server_problem():

@@ -20,8 +20,9 @@ from tests.support.waiting import wait_until
 UWSGI = "uwsgi --module shop.caller:app --http-socket 127.0.0.1:8000"
 BUSY_CLIENT_THREAD = """
 import waypost
-from waypost._client import blocking, thread
-loop = thread.client_loop_of(blocking.current_core(waypost.connect().blocking())).loop
+from waypost._client import blocking
+from waypost._os import client_thread
+loop = client_thread.client_loop_of(blocking.current_core(waypost.connect().blocking())).loop
 def work():
     sum(range(100_000))
     loop.call_soon(work)

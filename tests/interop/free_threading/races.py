@@ -10,7 +10,7 @@ from typing import Any
 
 import waypost
 from waypost._client.blocking import live_service_of
-from waypost._protocol.tally import Tally
+from waypost._protocol.reports.tally import Tally
 from waypost._serving.load_meter import LoadMeter, MeasuredRequest
 
 THREADS = 4

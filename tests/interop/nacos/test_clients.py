@@ -14,7 +14,7 @@ from tests.support.clients.nacos.programs import Client
 from tests.support.ports import free_ports
 from tests.support.process_cluster import ClusterProcesses, request
 from tests.support.waiting import poll_until
-from waypost._protocol.admin_wire import ClusterRequest
+from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.interop.nacos.names import read_name
 from waypost.errors import WaypostError
 

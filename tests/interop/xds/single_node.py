@@ -11,9 +11,9 @@ from tests.support.clients.xds.programs import (
 )
 from tests.support.clients.xds.providers import Provider
 from waypost._net.event_loop import new_event_loop
-from waypost._protocol.commands import Command
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.traffic import InstanceCounts
+from waypost._protocol.native.commands import Command
+from waypost._protocol.reports.traffic import InstanceCounts
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance

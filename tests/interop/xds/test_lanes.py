@@ -18,8 +18,8 @@ from tests.support.clients.xds.providers import Provider
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
-from waypost._protocol.commands import Apply, Deregister
-from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.native.commands import Apply, Deregister
+from waypost._protocol.native.declarations import DeclaredService
 
 CLIENTS: dict[str, Make] = KINDS | {
     kind: lambda directory, nodes, name, make=make: make(directory, nodes, f"xds:///{name}")  # type: ignore[misc]

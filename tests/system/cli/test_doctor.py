@@ -9,9 +9,9 @@ import pytest
 from tests.support.processes import Cli
 from waypost._cli import doctor
 from waypost._cli.doctor import Finding, Seen, judge_together, parse_members
-from waypost._protocol.addresses import Address
+from waypost._protocol.access.addresses import Address
+from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.wire import NodeStatus
 from waypost.errors import Invalid
 
 

@@ -13,8 +13,8 @@ from tests.support.processes import Cli
 from tests.support.secured import connection_string_for
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._client.registry import core_of
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.wire import Inspect
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.native.wire import Inspect
 
 LONG_NAME = "recommendations-api"
 

@@ -7,8 +7,8 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.processes import Cli, NodeProcess
 from waypost._client.blocking import BlockingRegistry
-from waypost._protocol.commands import Apply
-from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.declarations import DeclaredService
 
 
 def register(registry: BlockingRegistry, service: str, *ids: str, **more: object) -> None:

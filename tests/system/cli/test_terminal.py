@@ -20,10 +20,10 @@ from tests.support.scripted_node import Peer, Responder, scripted
 from waypost._cli import output
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import echo, visible, warn
-from waypost._protocol import admin_wire, provider_wire, wire
-from waypost._protocol.diagnostics import ServiceHealth, TrafficList
-from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, CheckState
+from waypost._protocol.native import admin_wire, provider_wire, wire
+from waypost._protocol.native.diagnostics import ServiceHealth, TrafficList
+from waypost._protocol.native.frames import encode_frame
 from waypost._protocol.problems import NodeProblem
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest

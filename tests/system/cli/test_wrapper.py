@@ -88,7 +88,7 @@ PROGRAM = """
 """
 STOPPED_WHILE_REGISTERING = """
 import asyncio, os, runpy, signal
-from waypost._client.registration import RegistrationRequest
+from waypost._client.provider.registration import RegistrationRequest
 
 async def start(request, start=RegistrationRequest._start):
     registration = await start(request)

@@ -12,8 +12,8 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._client import service_cache
-from waypost._client.service_cache import ServiceCache
+from waypost._client.consumer import service_cache
+from waypost._client.consumer.service_cache import ServiceCache
 
 CALLS = {
     "httpx": "httpx.Client(transport=waypost.httpx.Transport()).post('http://orders/')",

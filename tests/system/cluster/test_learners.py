@@ -12,7 +12,7 @@ from tests.support.fleets import CLIENTS, enforce, fleet, wait_until_spread
 from tests.support.secured import connected, connection_string_for
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
+from waypost._protocol.native import wire
 from waypost._server.cluster import peer_nodes
 from waypost._server.cluster.learners import MISSING_NS, NEAR_NS
 from waypost._server.pki.cluster_secret import generate_cluster_secret
@@ -146,7 +146,7 @@ async def test_learner_renews_a_lease_that_another_learner_owns(cluster: Cluster
     await wait_until_offered(cluster, "e", "de")
     owner = cluster.up["d"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("waypost._client.channel.Channel.leave", lambda _: None)
+        patch.setattr("waypost._client.link.channel.Channel.leave", lambda _: None)
         async with waypost.connect(connection_string_for(owner, token), cache_dir=None) as client:
             await client.register("orders", id="o-1", host="127.1.0.1", port=1, ttl=60)
             (session,) = owner.node.catalog.sessions.of_node("d")

@@ -20,9 +20,9 @@ from tests.system.contract.engines import Engine
 from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
 from waypost._net.event_loop import new_event_loop
-from waypost._protocol.commands import Command, Deregister
-from waypost._protocol.host_port import split_host_port
-from waypost._protocol.wire import NodeStatus, Resolve
+from waypost._net.host_port import split_host_port
+from waypost._protocol.native.commands import Command, Deregister
+from waypost._protocol.native.wire import NodeStatus, Resolve
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import Unavailable, WaypostError
 

@@ -12,7 +12,7 @@ import waypost
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import REPLICATED, on
-from waypost._protocol.admin_wire import ClusterRequest
+from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster import client_rebalance
 from waypost._server.features.checks.probe_result import ProbeResult
 

@@ -13,8 +13,8 @@ from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ThreadedCluster
 from tests.system.contract.engines import REPLICATED, on
 from waypost._cli.main import commands
-from waypost._protocol import wire
-from waypost._protocol.admin_wire import ClusterRequest
+from waypost._protocol.native import wire
+from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost.errors import CutOff
 
 LEASE_S = 4

@@ -9,7 +9,8 @@ import pytest
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, REPLICATED, on
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import NodeEntry
+from waypost._protocol.native.commands import (
     CheckKey,
     DropKey,
     OnNode,
@@ -18,7 +19,6 @@ from waypost._protocol.commands import (
     PutKey,
     ReadKey,
 )
-from waypost._protocol.health_checks import NodeEntry
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.features.keys import KeyOperations
 from waypost.errors import Unavailable, UnknownLockSession, WaypostError

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from tests.support.agents import running
 from tests.system.contract.clusters import Cluster
-from waypost._protocol.commands import ReportCheck
 from waypost._protocol.health_checks import ALIVE
+from waypost._protocol.native.commands import ReportCheck
 
 
 async def test_machine_has_one_copy_of_its_services(

@@ -5,9 +5,9 @@ import asyncio
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, on
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutRequest, RolloutStatus
-from waypost._protocol.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost.model import Instance
 
 PLAN = RolloutPlan(steps=(10, 50), hold_ms=0, deadline_ms=600_000)

@@ -7,8 +7,8 @@ import waypost
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import DURABLE, REPLICATED, on
-from waypost._protocol.routing import Rollout, RoutingRule
-from waypost._protocol.wire import Inspect
+from waypost._protocol.native.wire import Inspect
+from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.app import Server
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.startup import NodeConfig

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 from tests.support.native_peer import Peer
 from waypost._client.registry import Registry
-from waypost._protocol import wire
+from waypost._protocol.native import wire
 from waypost.model import Change
 
 

@@ -18,21 +18,20 @@ from tests.support.paths import ROOT
 from tests.support.processes import Process
 from tests.system.docs.runner import blocks_of
 from waypost import errors, model
-from waypost._protocol import (
+from waypost._protocol import health_checks
+from waypost._protocol.native import (
     admin_wire,
     agent_wire,
     commands,
     configuration,
     declarations,
-    health_checks,
     provider_wire,
-    readiness,
-    rollouts,
-    traffic,
     wire,
 )
-from waypost._protocol.frames import encode_frame
-from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.native.frames import encode_frame
+from waypost._protocol.reports import traffic
+from waypost._protocol.routing import readiness, rollouts
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.api.native import connection, framed_connection, handler
 from waypost._server.catalog import deduplication
 from waypost.model import _limits

@@ -15,10 +15,10 @@ from tests.support.processes import Cli
 from tests.support.secured import administer, allow
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import EtcdNode, diskless, running
-from waypost._protocol import admin_wire
-from waypost._protocol.commands import Register, encode_part
-from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check
+from waypost._protocol.native import admin_wire
+from waypost._protocol.native.commands import Register, encode_part
+from waypost._protocol.native.frames import encode_frame
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.engine.etcd.log_setup import create_registry

@@ -16,8 +16,8 @@ from tests.support.waiting import wait_until
 from tests.system.etcd.logs import writer
 from tests.system.etcd.nodes import diskless, running
 from waypost._client.admin import read_status
-from waypost._client.backoff import Backoff
-from waypost._protocol.admin_wire import ClusterRequest
+from waypost._client.link.backoff import Backoff
+from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.engine.etcd.log_setup import create_registry
 from waypost._server.engine.etcd.preflight import preflight

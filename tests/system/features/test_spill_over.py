@@ -10,8 +10,8 @@ from tests.support.nodes import running_server
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.support.sites import SiteNetwork, dig, ids
 from tests.support.waiting import wait_until
-from waypost._protocol.commands import Register
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.access.identities import Grants, sha256_of
+from waypost._protocol.native.commands import Register
 from waypost._server.cluster.startup import NodeConfig
 from waypost.errors import Denied, UnknownInstance
 from waypost.model import Instance

@@ -29,10 +29,10 @@ from tests.support.nodes import LocalServer
 from tests.support.replicas import CLOSE_DELAY_S
 from tests.support.waiting import wait_until
 from waypost._calls.balancer import _shared
-from waypost._protocol.call_settings import CallSettings
-from waypost._protocol.commands import Apply
-from waypost._protocol.configuration import ConfigurationRequest
-from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.calls.call_settings import CallSettings
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest
+from waypost._protocol.native.declarations import DeclaredService
 from waypost.integrations._urllib.client_patch import install
 
 ADAPTERS = (*CALLERS, "urllib", "simple", "proxy", "grpc", "grpc.aio")

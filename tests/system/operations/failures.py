@@ -26,7 +26,7 @@ from tests.support.paths import SAMPLES
 from tests.support.ports import free_port, free_ports
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
-from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 Scenario = Callable[["Lab"], Iterator[NodeProcess]]

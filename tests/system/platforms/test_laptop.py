@@ -32,8 +32,8 @@ from tests.system.docs.runner import blocks_of
 from tests.system.platforms.machine import Machine
 from waypost._cli import exits
 from waypost._cli.main import COMMANDS
-from waypost._net.open_files import raise_files_max
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_port import split_host_port
+from waypost._os.open_files import raise_files_max
 
 MACOS = Path(__file__).with_name("macos")
 SYSTEM = "imitated-macos" if sys.platform == "linux" else sys.platform

@@ -22,19 +22,19 @@ HEAVY = (
 FOR_WRITERS = (
     "waypost._client.blocking",
     "waypost._client.core",
-    "waypost._client.desired_state",
+    "waypost._client.provider.desired_state",
     "waypost._client.registry",
-    "waypost._client.request_sender",
-    "waypost._client.session",
-    "waypost._protocol.admin_wire",
-    "waypost._protocol.agent_wire",
-    "waypost._protocol.attempts",
-    "waypost._protocol.commands",
-    "waypost._protocol.configuration",
-    "waypost._protocol.identities",
-    "waypost._protocol.provider_wire",
-    "waypost._protocol.rollouts",
-    "waypost._protocol.trust_rules",
+    "waypost._client.link.request_sender",
+    "waypost._client.provider.session",
+    "waypost._protocol.native.admin_wire",
+    "waypost._protocol.native.agent_wire",
+    "waypost._protocol.reports.attempts",
+    "waypost._protocol.native.commands",
+    "waypost._protocol.native.configuration",
+    "waypost._protocol.access.identities",
+    "waypost._protocol.native.provider_wire",
+    "waypost._protocol.routing.rollouts",
+    "waypost._protocol.access.trust_rules",
 )
 """Modules that only providers and operators need."""
 PROGRAM = """
@@ -57,7 +57,7 @@ def test_first_secured_call_imports_no_heavy_module() -> None:
             program = PROGRAM.format(prepare=prepare, call=call)
             imported = build.run("-c", program, **environment).split()
 
-            assert "waypost._protocol.verify_node" in imported
+            assert "waypost._protocol.access.verify_node" in imported
             assert not set(HEAVY).intersection(imported), name
             if name != "ServiceConsumer":  # The simple API opens a complete client.
                 assert not set(FOR_WRITERS).intersection(imported), name

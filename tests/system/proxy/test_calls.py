@@ -13,10 +13,10 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import certified, replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._protocol.commands import Apply
-from waypost._protocol.configuration import ConfigurationRequest
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.traffic import Counts
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.reports.traffic import Counts
 
 
 @pytest.fixture

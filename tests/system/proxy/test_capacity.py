@@ -28,7 +28,7 @@ from tests.system.proxy.wire import (
     response,
     static_registry,
 )
-from waypost._net.open_files import files_max, raise_files_max
+from waypost._os.open_files import files_max, raise_files_max
 
 pytestmark = [on_both_loops, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 

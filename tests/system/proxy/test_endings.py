@@ -24,8 +24,8 @@ from tests.system.proxy.wire import (
     static_registry,
 )
 from waypost._calls.instance_pools import UNUSED_S
-from waypost._client.service import LiveService
-from waypost._protocol.traffic import PATIENCE_S
+from waypost._client.consumer.service import LiveService
+from waypost._protocol.reports.traffic import PATIENCE_S
 
 pytestmark = on_both_loops
 

@@ -20,7 +20,7 @@ from tests.support.processes import Cli
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import TIMEOUT_S
 from waypost import Balancer
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_port import split_host_port
 from waypost._proxy.server import Proxy
 from waypost._proxy.upstreams import open_fixed
 

@@ -9,7 +9,7 @@ import waypost
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import PythonConsumer
 from tests.virtual.verdict import count_calls, judge
-from waypost._protocol.provider_wire import Drained
+from waypost._protocol.native.provider_wire import Drained
 
 pytestmark = pytest.mark.virtual_time
 

@@ -13,8 +13,10 @@ import msgspec
 
 from tests.support.clients.xds import reports
 from tests.support.odd_instances import CHECKS, INSTANCES, NAMES
-from waypost._protocol import admin_wire, agent_wire, provider_wire, wire
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
+from waypost._protocol.native.commands import (
     Apply,
     ClientCommand,
     Deregister,
@@ -30,11 +32,9 @@ from waypost._protocol.commands import (
     SetHealth,
     SetRouting,
 )
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.identities import Grants
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import Rollout, RoutingRule
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.api.dns import names as dns
 from waypost._server.api.xds.resources import IN_ORDER
 from waypost.model import Instance, LoadReport, Query

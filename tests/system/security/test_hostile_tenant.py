@@ -41,10 +41,10 @@ from tests.system.security.two_tenants import (
 )
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
-from waypost._protocol import wire
-from waypost._protocol.commands import ClientCommand
-from waypost._protocol.identities import Grants
-from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import ClientCommand
 from waypost._server.api.dns.names import Meaning
 from waypost._server.api.nacos import payloads
 from waypost._server.api.xds import server as xds

@@ -20,12 +20,12 @@ from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import LAN
 from waypost._consensus.epochs.peer_messages import EpochKnown, encode_message
-from waypost._protocol import admin_wire, wire
-from waypost._protocol.commands import RotateSecret
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.frames import encode_frame
-from waypost._protocol.host_port import split_host_port
-from waypost._protocol.identities import sha256_of
+from waypost._net.host_port import split_host_port
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.native import admin_wire, wire
+from waypost._protocol.native.commands import RotateSecret
+from waypost._protocol.native.frames import encode_frame
 from waypost._protocol.versions import NEWEST, Build
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.peer_calls import STAGE

@@ -20,7 +20,7 @@ from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import Prepare
 from waypost._consensus.core.raft import RaftCore
 from waypost._consensus.epochs.handover import Handover
-from waypost._protocol.commands import PutKey
+from waypost._protocol.native.commands import PutKey
 from waypost._server.catalog.draft import Draft, Miss
 from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.history import EntryChanges

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from tests.unit.balance.records import record
 from waypost._balance import Outcome, PolicyName, ServicePool, TrackedEndpoint, affinity
-from waypost._client.own_host import random_id
-from waypost._protocol.routing import RoutingRule
+from waypost._client.provider.own_host import random_id
+from waypost._protocol.routing.rules import RoutingRule
 from waypost.balance import Pool
 from waypost.errors import Invalid
 from waypost.model import Record

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
 from waypost._balance import DEFAULT_POLICY, POLICIES, ServicePool, TrackedEndpoint
-from waypost._protocol.offers import serving
+from waypost._protocol.routing.offers import serving
 from waypost.errors import Invalid, NoInstance
 from waypost.model import HEALTHS, Record
 

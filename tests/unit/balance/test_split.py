@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.support.routing import canary_rule, rejecting_rule
 from tests.unit.balance.records import record
 from waypost._balance import POLICIES, Outcome, PolicyName, ServicePool, TrackedEndpoint
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance
 from waypost.model import Record
 

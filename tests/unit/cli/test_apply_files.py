@@ -12,8 +12,8 @@ from docgen.reference.apply import schema_text
 from tests.support.paths import ROOT
 from waypost._cli.apply.files import read_configuration
 from waypost._cli.apply.tables import IdentityTable, RolloutTable
-from waypost._protocol.identities import Grants
-from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost.errors import Invalid
 
 VALIDATOR = jsonschema.Draft7Validator(json.loads(schema_text()))

@@ -14,8 +14,8 @@ from waypost._cli.report import line_reader, log_counts
 from waypost._cli.report.formats import LogParser
 from waypost._cli.report.line_reader import LineReader
 from waypost._cli.report.log_counts import LogCounts
-from waypost._protocol.attempts import decode_attempt_report
-from waypost._protocol.traffic import bucket_of
+from waypost._protocol.reports.attempts import decode_attempt_report
+from waypost._protocol.reports.traffic import bucket_of
 
 NOW_S = 1_800_000_000
 A, B = "127.1.0.1:80", "[::1]:80"

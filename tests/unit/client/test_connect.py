@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import waypost
-from waypost._client.options import connect_options
+from waypost._client.settings.options import connect_options
 from waypost.errors import Invalid
 
 

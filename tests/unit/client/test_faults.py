@@ -12,15 +12,18 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
 from waypost._balance import ServicePool
-from waypost._client import channel, host_names, service
-from waypost._client.application import log, never_raises
+from waypost._client.consumer import service
 from waypost._client.core import ClientCore
-from waypost._client.tasks import start_task
+from waypost._client.link import channel
+from waypost._net import host_names
+from waypost._os.safe_logging import log, never_raises
+from waypost._os.tasks import start_task
 
 GEVENT = """
 from gevent import monkey; monkey.patch_all()
 import _thread, gevent.event, logging, os
-from waypost._client import application, os_threads
+from waypost._os import safe_logging
+from waypost._os import threads
 main, logged = _thread.get_native_id(), gevent.event.Event()
 class Handler(logging.Handler):
     def emit(self, record):
@@ -30,11 +33,11 @@ class Handler(logging.Handler):
 logging.root.addHandler(Handler())
 reader, writer = os.pipe()
 def warn():
-    application.log.warning("lost")
+    safe_logging.log.warning("lost")
     os.write(writer, b".")
-application.HUB_WAIT_S = 60
+safe_logging.HUB_WAIT_S = 60
 {before}
-os_threads.start_thread(warn, "test")
+threads.start_thread(warn, "test")
 os.read(reader, 1)
 {after}
 """
@@ -43,35 +46,36 @@ from gevent import monkey; monkey.patch_all()
 import atexit, gevent.hub
 @atexit.register  # This runs after Waypost's own handlers.
 def end_another_thread():
-    os_threads._destroy_hub()
+    threads._destroy_hub()
     print("exit")
-from waypost._client import os_threads
-os_threads.HUB_EXIT_S, began = 60, os_threads.Flag()
+from waypost._os import threads
+threads.HUB_EXIT_S, began = 60, threads.Flag()
 def destroy(hub):
     began.set()
     monkey.get_original("time", "sleep")(0.2)
     print("destroyed")
 gevent.hub.Hub.destroy = destroy
 def wait():
-    os_threads.Flag().wait(0.001)
+    threads.Flag().wait(0.001)
     print("hub started:", bool(gevent.get_hub()))
-os_threads.start_thread(wait, "test")
+threads.start_thread(wait, "test")
 began.wait(60)
 """
 FORKING = """
 from gevent import monkey; monkey.patch_all()
 import os, gevent.hub
-from waypost._client import os_threads, thread
-began, has_forked = os_threads.Flag(), os_threads.Flag()
+from waypost._os import threads
+from waypost._os import client_thread
+began, has_forked = threads.Flag(), threads.Flag()
 gevent.hub.Hub.destroy = lambda hub: (began.set(), has_forked.wait(60))
-os_threads.start_thread(lambda: None, "test")
+threads.start_thread(lambda: None, "test")
 began.wait(60)
-os_threads.HUB_EXIT_S = 60
+threads.HUB_EXIT_S = 60
 if child := os.fork():
     has_forked.set()
     os.waitpid(child, 0)
 else:
-    os_threads.Flag.wait = lambda *_: print("waited")
+    threads.Flag.wait = lambda *_: print("waited")
     print("child")
 """
 
@@ -99,7 +103,7 @@ def one_fault(client_faults: dict[str, float], caplog: pytest.LogCaptureFixture)
         ("", "logged.wait(60); print('end')", "lost True\nend"),
         ("", "print('end')", "end\nlost True"),
         (
-            "application.HUB_WAIT_S = 0.01; errors, end = os.pipe(); os.dup2(end, 2)",
+            "safe_logging.HUB_WAIT_S = 0.01; errors, end = os.pipe(); os.dup2(end, 2)",
             "print('stderr', os.read(errors, 4).decode())",
             "stderr lost",
         ),

@@ -9,7 +9,7 @@ import pytest
 import waypost
 from tests.support.replicas import replicas
 from waypost._calls import open_body
-from waypost._client.service import StartedCall
+from waypost._client.consumer.service import StartedCall
 
 
 def test_response_time_includes_reads_but_not_pauses(monkeypatch: pytest.MonkeyPatch) -> None:

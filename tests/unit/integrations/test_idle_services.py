@@ -15,10 +15,10 @@ from tests.support.waiting import poll_until
 from waypost._balance import pool
 from waypost._calls import instance_pools
 from waypost._client.blocking import current_core
-from waypost._client.consumer_core import SWEEP_S
+from waypost._client.consumer.consumer_core import SWEEP_S
+from waypost._client.consumer.service import EMPTY_IDLE_S, IDLE_S
 from waypost._client.core import ClientCore
-from waypost._client.service import EMPTY_IDLE_S, IDLE_S
-from waypost._client.thread import client_loop_of
+from waypost._os.client_thread import client_loop_of
 from waypost.testing import TemporaryRegistry, registry
 
 

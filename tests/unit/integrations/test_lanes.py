@@ -24,8 +24,8 @@ from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
 from tests.unit.integrations.test_splits import ADAPTERS, IDS, orders
 from waypost._calls import route
-from waypost._client.lanes import LaneScope, mark_of
-from waypost._protocol.baggage import lane_in, with_lane
+from waypost._client.settings.lanes import LaneScope, mark_of
+from waypost._protocol.calls.baggage import lane_in, with_lane
 from waypost._serving.load_meter import LoadMeter
 from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi
 from waypost.testing._registry import TemporaryRegistry

@@ -15,8 +15,8 @@ import waypost
 from tests.support.hooks import hook_with
 from tests.support.provider_reports import ProviderReports, provider_reports
 from tests.support.waiting import poll_until, wait_until
-from waypost._protocol.tally import Tally
-from waypost._protocol.traffic import Counts, InstanceCounts, bucket_of
+from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.traffic import Counts, InstanceCounts, bucket_of
 from waypost._serving import load_meter
 from waypost._serving.load_meter import BATCH_SIZE, LoadMeter
 from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi

@@ -19,8 +19,8 @@ from tests.support.provider_reports import provider_reports
 from tests.support.waiting import wait_until
 from tests.unit.integrations.test_traffic_counts import AttemptCounter
 from waypost._calls.open_websocket import Frames
-from waypost._protocol import tally
-from waypost._protocol.tally import UNTIMED
+from waypost._protocol.reports import tally
+from waypost._protocol.reports.tally import UNTIMED
 
 CLIENTS = ("aiohttp", "httpx2", "httpx2-blocking")
 STATUSES = {"1000": "", "1001": "", "1012": "", "1011": "exception", "1013": "503", "4000": "400"}

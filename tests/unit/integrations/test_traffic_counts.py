@@ -14,8 +14,8 @@ from tests.support.grpc_replicas import call_grpc, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
 from waypost._calls import open_body
-from waypost._protocol.tally import FAILED, UNTIMED, Tally
-from waypost._protocol.traffic import bucket_of
+from waypost._protocol.reports.tally import FAILED, UNTIMED, Tally
+from waypost._protocol.reports.traffic import bucket_of
 
 
 class AttemptCounter:
@@ -136,7 +136,7 @@ async def test_canceled_call_has_failed_only_after_a_long_wait(
 async def test_broken_body_fails_the_call_unless_it_is_an_old_stream(
     stream_s: int, failed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._protocol.tally.STREAM_S", stream_s)
+    monkeypatch.setattr("waypost._protocol.reports.tally.STREAM_S", stream_s)
     async with replicas("breaks off") as servers:
         counter = AttemptCounter.of(balancer := servers.balancer())
         async with httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer)) as client:

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from tests.support.native_harness import native_harness
 from tests.support.nodes import running_server
-from waypost._protocol import admin_wire, provider_wire, wire
-from waypost._protocol.commands import (
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.native import admin_wire, provider_wire, wire
+from waypost._protocol.native.commands import (
     Command,
     Deregister,
     DropCheck,
     RaiseVersion,
     Register,
 )
-from waypost._protocol.field_limits import validate_fields
 from waypost.errors import Invalid
 from waypost.model import Instance, Query
 from waypost.model._limits import MESSAGE_CHARS_MAX, REQUEST_BYTES_MAX, TAGS_MAX

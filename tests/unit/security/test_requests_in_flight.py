@@ -8,8 +8,8 @@ import pytest
 from tests.support.agents import running
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
-from waypost._protocol.commands import PutIdentity
-from waypost._protocol.identities import Grants
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.commands import PutIdentity
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 
 pytestmark = pytest.mark.virtual_time

@@ -19,14 +19,14 @@ from tests.support.secured import connection_string_for
 from waypost._cli.main import run
 from waypost._cli.serve.log import OneLine
 from waypost._cli.terminal import warn
-from waypost._client.connection import ClientOrigin, open_connection
-from waypost._client.login import _read_jwt
-from waypost._client.options import connect_options
-from waypost._protocol.concealed import conceal, reveal
-from waypost._protocol.connection_string import parse_connection_string, without_token
-from waypost._protocol.credentials import without_misplaced_secret
-from waypost._protocol.identities import token_of
-from waypost._protocol.wire import LoginToken
+from waypost._client.link.connection import ClientOrigin, open_connection
+from waypost._client.link.login import _read_jwt
+from waypost._client.settings.options import connect_options
+from waypost._os.concealed import conceal, reveal
+from waypost._protocol.access.connection_string import parse_connection_string, without_token
+from waypost._protocol.access.credentials import without_misplaced_secret
+from waypost._protocol.access.identities import token_of
+from waypost._protocol.native.wire import LoginToken
 from waypost._server.pki.cluster_secret import read_cluster_secret
 from waypost._server.sync.location import parse_location
 from waypost.errors import Invalid, WaypostError, redacted

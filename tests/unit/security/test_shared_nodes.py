@@ -10,8 +10,8 @@ from dnslib import DNSRecord
 from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
-from waypost._protocol import wire
-from waypost._protocol.commands import Register
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import Register
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost.model import Instance
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support.waiting import wait_until
-from waypost._client.tasks import cancel_and_wait
+from waypost._os.tasks import cancel_and_wait
 from waypost._serving import channel, observed
 from waypost._serving.messages import Phase, Report, State
 from waypost._serving.observed import ObservedServer

@@ -14,12 +14,12 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_port
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
-from waypost._protocol.commands import Apply
-from waypost._protocol.configuration import ConfigurationRequest
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.identities import Grants
-from waypost._protocol.readiness import REASONS, ReadyState
-from waypost._protocol.rollouts import RolloutAction, RolloutRequest
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.routing.readiness import REASONS, ReadyState
+from waypost._protocol.routing.rollouts import RolloutAction, RolloutRequest
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 from waypost._serving import lifecycle, owner, ready_port
 from waypost._serving.hook import Hook

@@ -186,7 +186,7 @@ def test_silenced_provider_closes_without_waiting(
     waypost_registry: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("registration", "session"):
-        monkeypatch.setattr(f"waypost._client.{module}.GOODBYE_S", 3_600)
+        monkeypatch.setattr(f"waypost._client.provider.{module}.GOODBYE_S", 3_600)
     with connected() as [provider]:
         registration = provide(provider, 1)
         waypost_registry.silence(registration)

@@ -24,10 +24,10 @@ from waypost._cli.options import (
 )
 from waypost._cli.terminal import echo, visible, warn
 from waypost._client.admin import request_configuration
-from waypost._protocol import wire
-from waypost._protocol.commands import Apply
-from waypost._protocol.configuration import ConfigurationRequest, validate_header
-from waypost._protocol.declarations import EntryKey, key_text
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest, validate_header
+from waypost._protocol.native.declarations import EntryKey, key_text
 from waypost.errors import Denied, Invalid, Rejected, Unavailable
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX

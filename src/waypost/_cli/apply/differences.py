@@ -7,9 +7,9 @@ from typing import Any, Final
 from waypost._cli.apply.files import line_text
 from waypost._cli.apply.tables import table_of, values_of
 from waypost._cli.output import count_text
-from waypost._protocol.commands import Apply
-from waypost._protocol.configuration import ConfigurationResult
-from waypost._protocol.declarations import Entry, EntryChange, key_text
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationResult
+from waypost._protocol.native.declarations import Entry, EntryChange, key_text
 
 _SIGNS: Final = {"add": "+", "change": "~", "take": "~", "remove": "-", "stale": "?", "keep": "="}
 _VERBS: Final = {

@@ -20,10 +20,10 @@ from waypost._cli.apply.tables import (
     table_of,
     values_of,
 )
-from waypost._protocol.call_settings import CallSettings
-from waypost._protocol.configuration import validate_entry, validate_source
-from waypost._protocol.declarations import Entry, EntryKey, EntryKind, key_text, quoted
-from waypost._protocol.identities import Grants, validate_grants
+from waypost._protocol.access.identities import Grants, validate_grants
+from waypost._protocol.calls.call_settings import CallSettings
+from waypost._protocol.native.configuration import validate_entry, validate_source
+from waypost._protocol.native.declarations import Entry, EntryKey, EntryKind, key_text, quoted
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX

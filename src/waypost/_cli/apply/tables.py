@@ -10,7 +10,9 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import asdict
 
-from waypost._protocol.call_settings import (
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.access.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
+from waypost._protocol.calls.call_settings import (
     ATTEMPTS_MAX,
     DEFAULT_MAX_ATTEMPTS,
     DEFAULT_POLICY,
@@ -21,18 +23,16 @@ from waypost._protocol.call_settings import (
     CallSettings,
     PolicyName,
 )
-from waypost._protocol.configuration import VARIABLE_PATTERN
-from waypost._protocol.declarations import (
+from waypost._protocol.durations import DURATION_PATTERN, format_duration, parse_duration
+from waypost._protocol.native.configuration import VARIABLE_PATTERN
+from waypost._protocol.native.declarations import (
     WEBHOOKS,
     DeclaredNamespace,
     DeclaredService,
     Entry,
     EntryKind,
 )
-from waypost._protocol.durations import DURATION_PATTERN, format_duration, parse_duration
-from waypost._protocol.identities import Grants
-from waypost._protocol.rollout_plan import RolloutFailureAction, RolloutPlan
-from waypost._protocol.trust_rules import LEEWAY_MS, LIFETIME_MS, TrustRule
+from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
 from waypost.errors import Invalid
 from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
 

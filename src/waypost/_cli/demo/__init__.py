@@ -77,7 +77,7 @@ def run_demo(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable
 
     from waypost._cli.demo.processes import DemoFailure, DemoProcesses
     from waypost._cli.demo.screen import DemoScreen
-    from waypost._client import signals
+    from waypost._os import signals
 
     # Silence the client library's warnings, because the demo prints its own messages about
     # disconnects and other failures.

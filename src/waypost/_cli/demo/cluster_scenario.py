@@ -18,8 +18,8 @@ from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until
 from waypost._cli.demo.screen import WINDOW_S, DemoScreen, ms_since
 from waypost._cli.demo.traffic import Traffic
 from waypost._client.admin import request_cluster
-from waypost._protocol.admin_wire import ClusterRequest, ClusterState
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_port import split_host_port
+from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
 from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"

@@ -18,8 +18,8 @@ from waypost._cli.demo.ports import free_ports
 from waypost._cli.demo.processes import DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen
 from waypost._cli.ui import PageServer, RegistryHttp
-from waypost._client.rng import random
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_port import split_host_port
+from waypost._os.rng import random
 from waypost.errors import WaypostError
 
 AWAY_S: Final = 10.0

@@ -22,10 +22,10 @@ from waypost._cli.report.log_counts import AGE_S_MAX, LogCounts
 from waypost._cli.serve.log import OneLine, Unhindered, write_now
 from waypost._client.core import ClientCore
 from waypost._client.registry import core_of
-from waypost._client.signals import STOP, on_signals
-from waypost._log_limit import LogLimit
-from waypost._protocol.attempts import ReportReceipt
-from waypost._protocol.traffic import CONSUMER_CHARS_MAX, REPORT_S
+from waypost._os.log_limit import LogLimit
+from waypost._os.signals import STOP, on_signals
+from waypost._protocol.reports.attempts import ReportReceipt
+from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX, REPORT_S
 from waypost.errors import Denied, WaypostError, redacted, with_cause
 
 POLL_S: Final = 0.05

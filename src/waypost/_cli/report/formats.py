@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.attempts import LATENCY_MS_MAX, NAME_CHARS_MAX
-from waypost._protocol.baggage import lane_in
-from waypost._protocol.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
+from waypost._protocol.calls.baggage import lane_in
+from waypost._protocol.reports.attempts import LATENCY_MS_MAX, NAME_CHARS_MAX
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
 from waypost.errors import Invalid
 from waypost.model import validate_service
 

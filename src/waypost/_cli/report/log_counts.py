@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from waypost._cli.report.formats import LogParser
-from waypost._protocol.attempts import ATTEMPTS_PER_REPORT_MAX, Attempt, AttemptReport
-from waypost._protocol.traffic import bucket_of, upper_bound_s
+from waypost._protocol.reports.attempts import ATTEMPTS_PER_REPORT_MAX, Attempt, AttemptReport
+from waypost._protocol.reports.traffic import bucket_of, upper_bound_s
 
 AGE_S_MAX: Final = 30
 """The age above which a line is ignored. It allows for a log that is flushed every few seconds.

@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from waypost._cli.run.supervisor import adopt_orphans, kill_children
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
-from waypost._client import signals
+from waypost._os import signals
 from waypost._serving.processes import descendants
 from waypost._serving.sockets import listeners_of
 

@@ -23,8 +23,8 @@ from waypost._cli.options import Word, duration, is_given
 from waypost._cli.proxy import announcement, proxy_options, serving
 from waypost._cli.run.register import instance_options, settings_of
 from waypost._cli.run.supervisor import die_of, fork_supervisor
-from waypost._client.extras import require_proxy
-from waypost._client.variables import (
+from waypost._client.settings.extras import require_proxy
+from waypost._client.settings.variables import (
     LANE_VARIABLE,
     NAMESPACE_VARIABLE,
     NO_NAMESPACE,
@@ -34,7 +34,7 @@ from waypost._client.variables import (
     ZONE_VARIABLE,
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
-from waypost._protocol.connection_string import may_have_token
+from waypost._protocol.access.connection_string import may_have_token
 from waypost._proxy.upstreams import Upstream, loopback_exemptions, open_fixed, open_in_variable
 from waypost._serving import channel
 from waypost._serving.settings import DRAIN_S, STREAM_S, Settings, service_of

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import waypost
 from waypost._cli.terminal import warn
-from waypost._protocol.host_port import join_host_port
+from waypost._net.host_port import join_host_port
 from waypost._serving.connections import Connections
 from waypost._serving.sockets import Listening
 from waypost.model import LoadReport

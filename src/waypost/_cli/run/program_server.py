@@ -15,12 +15,12 @@ from typing import Final
 from waypost._cli.run.load import SCRAPE_S, ModelMetrics
 from waypost._cli.terminal import warn
 from waypost._client.core import ClientCore
-from waypost._client.host_names import server_names, try_each
-from waypost._client.own_host import may_be_local
-from waypost._client.registration import Registration
+from waypost._client.provider.own_host import may_be_local
+from waypost._client.provider.registration import Registration
 from waypost._client.registry import Registry
-from waypost._client.tasks import cancel_and_wait, start_task
-from waypost._protocol.host_port import join_host_port
+from waypost._net.host_names import server_names, try_each
+from waypost._net.host_port import join_host_port
+from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._serving.connections import is_closed
 from waypost._serving.messages import InFlight

@@ -22,9 +22,9 @@ from waypost._cli.run import child
 from waypost._cli.run.program_server import ProgramServer, accepts
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import visible, warn
-from waypost._client import signals
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.provider_wire import Drained
+from waypost._net.host_port import join_host_port
+from waypost._os import signals
+from waypost._protocol.native.provider_wire import Drained
 from waypost._serving.lifecycle import RESPONSE_TIMEOUT_S, Events, Lifecycle, Server, announcement
 from waypost._serving.settings import LOOK_S, WARN_S, Settings
 from waypost._serving.sockets import Listening

@@ -16,8 +16,8 @@ from waypost._cli.options import (
     pair,
     with_options,
 )
-from waypost._client.variables import HOST_VARIABLE, READY_PORT_VARIABLE, VERSION_VARIABLE
-from waypost._protocol.concealed import conceal, reveal
+from waypost._client.settings.variables import HOST_VARIABLE, READY_PORT_VARIABLE, VERSION_VARIABLE
+from waypost._os.concealed import conceal, reveal
 from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_wildcard
 from waypost.errors import Invalid
 
@@ -162,8 +162,8 @@ def settings_of(name: str, options: dict[str, Any]) -> "Settings":
 
 
 def _validate(settings: "Settings") -> None:
-    from waypost._protocol.connection_string import parse_connection_string
-    from waypost._protocol.static_instances import is_static
+    from waypost._protocol.access.connection_string import parse_connection_string
+    from waypost._protocol.access.static_instances import is_static
     from waypost.model import Instance, validate_instance, validate_ttl
 
     get, meta = settings.get, settings.get("meta", {})
@@ -184,7 +184,7 @@ def _checks(
     texts: Sequence[str], interval: float, timeout: float, port: int
 ) -> "list[waypost.Check]":
     """Parse and validate the ``--check`` values."""
-    from waypost._client.check import complete_checks
+    from waypost._client.provider.check import complete_checks
 
     checks = [_check(text, interval, timeout) for text in texts]
     try:

@@ -10,15 +10,15 @@ from typing import Any
 
 import click
 
-from waypost._protocol.commands import Command, PutInvite
-from waypost._protocol.connection_string import (
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.connection_string import (
     ConnectionString,
     connection_text,
     parse_connection_string,
 )
-from waypost._protocol.credentials import INVITE_PREFIX
-from waypost._protocol.identities import sha256_of
-from waypost._protocol.ip import is_loopback
+from waypost._protocol.access.credentials import INVITE_PREFIX
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.native.commands import Command, PutInvite
 from waypost._server.app import Server
 from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.config import NATIVE_PORT

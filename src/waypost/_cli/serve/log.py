@@ -15,7 +15,7 @@ from traceback import walk_tb
 from typing import Final
 
 from waypost._cli.terminal import is_writable, visible
-from waypost._log_limit import LogLimit
+from waypost._os.log_limit import LogLimit
 from waypost.errors import redacted
 
 _STDERR: Final = 2

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import click
 
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.host_port import parse_host_port
-from waypost._protocol.service_hosts import DOMAINS
+from waypost._net.host_port import parse_host_port
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.calls.service_hosts import DOMAINS
 from waypost._server.api.dns.settings import TTL_S_MAX, DnsSettings
 from waypost._server.config import NATIVE_PORT, OPTIONAL_APIS
 from waypost._server.registry.auth.limits import Limits

@@ -28,7 +28,7 @@ from waypost._consensus.storage.files import (
     sync_file,
     write_at,
 )
-from waypost._file_locks import try_lock
+from waypost._os.file_locks import try_lock
 from waypost.errors import Invalid
 
 _T = TypeVar("_T")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from waypost._consensus.storage.disk import LOCK_NAME, lock_holder
 from waypost._consensus.storage.files import File, open_file, read_at
-from waypost._file_locks import try_lock
+from waypost._os.file_locks import try_lock
 
 
 class ReadOnlyDisk:

@@ -17,9 +17,9 @@ from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
-from waypost._protocol.destinations import destination_of
+from waypost._net.host_port import join_host_port
+from waypost._protocol.calls.destinations import destination_of
 from waypost._protocol.health_checks import Check, protocol_of, validate_checks
-from waypost._protocol.host_port import join_host_port
 from waypost._protocol.mcp_a2a import agent_card, mcp_messages, server_json
 from waypost._protocol.mcp_a2a.keys import FIRST_KEYS, Description
 from waypost._protocol.mcp_a2a.packing import compact_json, pack, unpack

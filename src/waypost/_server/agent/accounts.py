@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from waypost._protocol.identities import sha256_of
+from waypost._protocol.access.identities import sha256_of
 from waypost._server.agent.tunnels import NO_TOKEN, Request
 from waypost._server.runtime.slots import Slots
 from waypost._server.runtime.tasks import cancel_all

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from waypost._protocol.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.credentials import validate_token
+from waypost._net.host_port import join_host_port
+from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
+from waypost._protocol.access.credentials import validate_token
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.calls.service_hosts import DOMAINS
 from waypost._protocol.health_checks import NodeEntry, validate_node
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.identities import sha256_of
-from waypost._protocol.service_hosts import DOMAINS
 from waypost._server.agent.cache import DNS_OWNER, XDS_SUBJECT, Cache, Entry
 from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.consul import ConsulProxy

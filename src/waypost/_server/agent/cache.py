@@ -17,7 +17,7 @@ from zlib import crc32
 
 import msgspec
 
-from waypost._client.cache_files import open_cache_file
+from waypost._os.cache_files import open_cache_file
 from waypost._server.api.http_server.responses import Headers
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import account_at, tenant_of

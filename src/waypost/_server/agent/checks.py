@@ -15,8 +15,7 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._client.rng import random
-from waypost._protocol.commands import ReportCheck
+from waypost._os.rng import random
 from waypost._protocol.health_checks import (
     Check,
     CheckKey,
@@ -27,6 +26,7 @@ from waypost._protocol.health_checks import (
     check_hash,
     cut_output,
 )
+from waypost._protocol.native.commands import ReportCheck
 from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import (

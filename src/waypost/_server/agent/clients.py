@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from waypost._protocol.ip import is_loopback, read_address
+from waypost._net.ip import is_loopback, read_address
 from waypost._server.agent.tunnels import NO_TOKEN
 from waypost._server.api.http_server.errors import UnknownHost
 from waypost._server.api.http_server.hosts import Hosts

@@ -21,7 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from waypost._protocol.health_checks import ORIGIN_HEADER
-from waypost._protocol.readiness import READY_PREFIX
+from waypost._protocol.routing.readiness import READY_PREFIX
 from waypost._server.agent import forwarding
 from waypost._server.agent.clients import ClientPolicy, check_origin_of
 from waypost._server.agent.consul_reads import ConsulReads, is_blocking_query

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.change_counters import counter_of, stamp_of
+from waypost._protocol.native.change_counters import counter_of, stamp_of
 from waypost._server.agent import cache, forwarding
 from waypost._server.agent.forwarding import (
     is_ready_for,

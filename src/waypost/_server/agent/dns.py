@@ -17,9 +17,9 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._client.rng import random
-from waypost._protocol import agent_wire, wire
-from waypost._protocol.change_counters import counter_of, stamp_of
+from waypost._os.rng import random
+from waypost._protocol.native import agent_wire, wire
+from waypost._protocol.native.change_counters import counter_of, stamp_of
 from waypost._server.agent.cache import DNS_OWNER, Entry, Key
 from waypost._server.agent.link import Link
 from waypost._server.agent.lookups import STALE_AFTER_S, Lookups

@@ -20,9 +20,9 @@ from typing import Final, Literal, get_args
 
 import msgspec
 
-from waypost._protocol.agent_wire import AgentEntries
+from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.health_checks import abbreviated
-from waypost._protocol.identities import sha256_of
+from waypost._protocol.native.agent_wire import AgentEntries
 from waypost._server.agent.tunnels import NO_TOKEN, Request
 from waypost._server.api.consul.agent import NODE_MAINTENANCE
 from waypost._server.api.consul.bodies import (

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from waypost._client.connection import Connection
+from waypost._client.link.connection import Connection
 from waypost.errors import Unavailable, WaypostError
 
 IDLE_S: Final = 60.0

@@ -13,8 +13,8 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from waypost._protocol.change_counters import stamp_of
-from waypost._protocol.identities import sha256_of
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.native.change_counters import stamp_of
 from waypost._server.agent.cache import DEFAULT_OWNER, Cache, Entry, Key
 from waypost._server.agent.session import AgentSession
 from waypost._server.runtime.tasks import cancel_all

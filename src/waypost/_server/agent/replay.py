@@ -10,10 +10,10 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from waypost._log_limit import LogLimit
-from waypost._protocol.agent_wire import AgentEntries
+from waypost._os.log_limit import LogLimit
+from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.health_checks import abbreviated
-from waypost._protocol.identities import sha256_of
+from waypost._protocol.native.agent_wire import AgentEntries
 from waypost._server.agent.accounts import Accounts
 from waypost._server.agent.journal import Entry, Journal
 from waypost._server.agent.tunnels import BACKGROUND, Request, has_expired_token, is_outage

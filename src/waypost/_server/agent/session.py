@@ -23,15 +23,15 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._client.channel import Channel
-from waypost._client.connection import Connection, open_connection
-from waypost._client.login import UnreadableJwt
-from waypost._client.options import CONNECT_TIMEOUT_S, ConnectOptions
-from waypost._protocol import agent_wire, wire
-from waypost._protocol.connection_string import ConnectionString
+from waypost._client.link.channel import Channel
+from waypost._client.link.connection import Connection, open_connection
+from waypost._client.link.login import UnreadableJwt
+from waypost._client.settings.options import CONNECT_TIMEOUT_S, ConnectOptions
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.connection_string import ConnectionString
+from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.health_checks import SESSION_TTL_MS
-from waypost._protocol.identities import sha256_of
-from waypost._protocol.ip import is_loopback
+from waypost._protocol.native import agent_wire, wire
 from waypost._server.agent.accounts import Accounts
 from waypost._server.agent.checks import LocalChecks
 from waypost._server.agent.journal import Journal

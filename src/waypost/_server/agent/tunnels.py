@@ -14,13 +14,13 @@ from typing import Final, Literal, cast
 import httptools
 import msgspec
 
-from waypost._client.connection import TLS_TIMEOUT_FACTOR, error_of
-from waypost._client.host_names import server_names
-from waypost._client.node_tls import connect_to_node
-from waypost._client.options import CONNECT_TIMEOUT_S
-from waypost._protocol import agent_wire, wire
-from waypost._protocol.addresses import Address
-from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
+from waypost._client.link.connection import TLS_TIMEOUT_FACTOR, error_of
+from waypost._client.link.node_tls import connect_to_node
+from waypost._client.settings.options import CONNECT_TIMEOUT_S
+from waypost._net.host_names import server_names
+from waypost._protocol.access.addresses import Address
+from waypost._protocol.native import agent_wire, wire
+from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
 from waypost._server.api.consul.errors import error_response
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse, Headers

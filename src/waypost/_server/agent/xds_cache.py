@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.change_counters import counter_of, stamp_of
+from waypost._protocol.native.change_counters import counter_of, stamp_of
 from waypost._protocol.xds_nodes import NAMESPACE_PREFIX
 from waypost._server.agent.cache import XDS_SUBJECT, Entry, Key
 from waypost._server.agent.lookups import Lookups

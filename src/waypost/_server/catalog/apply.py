@@ -10,7 +10,7 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Any, Final
 
-from waypost._protocol.commands import (
+from waypost._protocol.native.commands import (
     ActFor,
     AddCredential,
     AdmitNode,

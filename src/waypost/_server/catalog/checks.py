@@ -17,7 +17,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
 from waypost._protocol.health_checks import (
     DIALLED_KINDS,
     Check,
@@ -28,7 +27,8 @@ from waypost._protocol.health_checks import (
     is_agent_session,
     is_live_agent,
 )
-from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._protocol.native.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.lock_sessions import end_without_checks
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state

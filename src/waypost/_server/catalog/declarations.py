@@ -13,9 +13,18 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.commands import Apply, Outcome, PurgeRevoked, Refused
-from waypost._protocol.declarations import (
+from waypost._protocol.access.identities import (
+    EVERYTHING,
+    IDENTITIES_MAX,
+    IMPLIED,
+    OPERATOR,
+    Grants,
+    Identity,
+)
+from waypost._protocol.access.trust_rules import TrustRule, oldest_first, rule_name_of
+from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._protocol.native.commands import Apply, Outcome, PurgeRevoked, Refused
+from waypost._protocol.native.declarations import (
     DeclaredNamespace,
     DeclaredService,
     Entry,
@@ -25,15 +34,6 @@ from waypost._protocol.declarations import (
     EntrySource,
     key_text,
 )
-from waypost._protocol.identities import (
-    EVERYTHING,
-    IDENTITIES_MAX,
-    IMPLIED,
-    OPERATOR,
-    Grants,
-    Identity,
-)
-from waypost._protocol.trust_rules import TrustRule, oldest_first, rule_name_of
 from waypost._server.catalog import identities, trust_rules
 from waypost._server.catalog.lanes import announce
 from waypost._server.catalog.permissions import may_declare

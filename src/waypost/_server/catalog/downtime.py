@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.identities import Credential, Downtime
+from waypost._protocol.access.identities import Credential, Downtime
 from waypost._server.catalog.state import Catalog
 
 RECORD_EVERY_MS: Final = 3_600_000

@@ -10,7 +10,14 @@ from typing import Final, Literal, assert_never
 
 import msgspec
 
-from waypost._protocol.commands import CheckKey, DropKey, KeyOperation, Outcome, PutKey, ReadKey
+from waypost._protocol.native.commands import (
+    CheckKey,
+    DropKey,
+    KeyOperation,
+    Outcome,
+    PutKey,
+    ReadKey,
+)
 from waypost._server.catalog.lock_sessions import unknown_lock_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair

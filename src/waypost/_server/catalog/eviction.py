@@ -4,7 +4,7 @@ Detectors only report. An instance is *silent*, which the APIs show as suspect, 
 which its connection breaks, its lease or TTL check expires, its agent's session expires, a probe
 cannot reach it or times out (see ``timeouts``), or a backup restores it. It is *heard* again as
 soon as that ends. A silent instance gets calls only if no heard one can replace it (see
-``_protocol.offers``).
+``_protocol.routing.offers``).
 
 A provider that falls silent may only have lost its route to the registry. The table does not guess
 the cause. It keeps an instance while its service cannot do without it, and counts no other service.
@@ -25,8 +25,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.preference import tier_of
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing.preference import tier_of
+from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import Record, Silence, is_lane, is_resolvable
 
 HOLD_MS: Final = 3_600_000

@@ -8,7 +8,13 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from waypost._protocol.commands import ActFor, Command, Register, RegisterChecked, decode_batch
+from waypost._protocol.native.commands import (
+    ActFor,
+    Command,
+    Register,
+    RegisterChecked,
+    decode_batch,
+)
 from waypost.errors import CorruptData
 
 _LISTED_MAX: Final = 5

@@ -21,7 +21,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import (
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.identities import (
+    CREDENTIALS_MAX,
+    IDENTITIES_MAX,
+    Credential,
+    Identity,
+)
+from waypost._protocol.access.trust_rules import PRECEDENTS_MAX, rule_name_of
+from waypost._protocol.native.commands import (
     ActFor,
     AddCredential,
     CloseLockSession,
@@ -36,9 +44,6 @@ from waypost._protocol.commands import (
     RevokeIdentity,
     SetAccess,
 )
-from waypost._protocol.credentials import WITHOUT_TOKEN
-from waypost._protocol.identities import CREDENTIALS_MAX, IDENTITIES_MAX, Credential, Identity
-from waypost._protocol.trust_rules import PRECEDENTS_MAX, rule_name_of
 from waypost._server.catalog import overrides
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach

@@ -12,7 +12,8 @@ instance is never visible without its checks.
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import worst
+from waypost._protocol.native.commands import (
     Deregister,
     Outcome,
     ReapCheck,
@@ -21,7 +22,6 @@ from waypost._protocol.commands import (
     RegisterChecked,
     SetHealth,
 )
-from waypost._protocol.health_checks import worst
 from waypost._server.catalog import crashes, overrides
 from waypost._server.catalog.checks import (
     CHECKS_MAX,

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from waypost._protocol.commands import Refused
+from waypost._protocol.native.commands import Refused
 from waypost._server.catalog.state import Catalog
 from waypost.errors import Invalid, Rejected
 from waypost.model import ServiceName, is_lane, split_lane

@@ -5,7 +5,7 @@ A silent session stays open while it has instances, and ``eviction`` decides how
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import (
+from waypost._protocol.native.commands import (
     Attach,
     Detach,
     Expire,
@@ -14,7 +14,7 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
-from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.checks import set_checked, set_silence
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended

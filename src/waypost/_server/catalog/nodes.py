@@ -13,7 +13,8 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import NodeEntry, NodeName, agent_session
+from waypost._protocol.native.commands import (
     CloseLockSession,
     DropNode,
     Outcome,
@@ -21,7 +22,6 @@ from waypost._protocol.commands import (
     Refused,
     RemoveMachine,
 )
-from waypost._protocol.health_checks import NodeEntry, NodeName, agent_session
 from waypost._server.catalog.checks import node_changed, set_node_checks
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.lock_sessions import close_lock_session

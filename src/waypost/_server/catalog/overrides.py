@@ -13,7 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import (
+from waypost._protocol.generated_ids import is_generated, primary_id
+from waypost._protocol.native.commands import (
     OperatorValues,
     Outcome,
     Override,
@@ -21,7 +22,6 @@ from waypost._protocol.commands import (
     Register,
     SetHealth,
 )
-from waypost._protocol.generated_ids import is_generated, primary_id
 from waypost._protocol.overrides import is_maintenance
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog

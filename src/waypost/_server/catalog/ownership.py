@@ -21,7 +21,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import OPERATOR, may_register
+from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import (
     ActFor,
     Apply,
     Attach,
@@ -42,8 +44,6 @@ from waypost._protocol.commands import (
     SetRouting,
     Transact,
 )
-from waypost._protocol.health_checks import Check
-from waypost._protocol.identities import OPERATOR, may_register
 from waypost._server.catalog import declarations
 from waypost._server.catalog.checks import CHECKS_MAX
 from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX

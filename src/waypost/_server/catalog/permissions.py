@@ -13,8 +13,24 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from waypost._protocol import wire
-from waypost._protocol.commands import (
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.identities import (
+    EVERYTHING,
+    Grants,
+    Identity,
+    covers,
+    covers_all,
+    covers_namespace,
+    covers_service,
+    key_patterns,
+    may_register,
+)
+from waypost._protocol.access.key_names import full_key, quoted_key, short_key
+from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._protocol.health_checks import NodeName, alias_target
+from waypost._protocol.mcp_a2a.descriptions import read_description, text_of
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import (
     Apply,
     Attach,
     CheckKey,
@@ -47,23 +63,7 @@ from waypost._protocol.commands import (
     SetRouting,
     Transact,
 )
-from waypost._protocol.credentials import WITHOUT_TOKEN
-from waypost._protocol.declarations import EntryKey
-from waypost._protocol.health_checks import NodeName, alias_target
-from waypost._protocol.identities import (
-    EVERYTHING,
-    Grants,
-    Identity,
-    covers,
-    covers_all,
-    covers_namespace,
-    covers_service,
-    key_patterns,
-    may_register,
-)
-from waypost._protocol.key_names import full_key, quoted_key, short_key
-from waypost._protocol.mcp_a2a.descriptions import read_description, text_of
-from waypost._protocol.trust_rules import rule_name_of
+from waypost._protocol.native.declarations import EntryKey
 from waypost.errors import Denied, Invalid
 from waypost.model import (
     NACOS_ALIAS_KEY,

@@ -1,6 +1,6 @@
 """Distrust the catalog's instances and rollouts after the log has lost writes.
 
-A usable instance becomes unconfirmed (see ``_protocol.unconfirmed``) if anything can confirm it:
+A usable instance becomes unconfirmed (see ``routing.unconfirmed``) if anything can confirm it:
 
 - A registration confirms any instance.
 - A renewal confirms an instance with a lease. Attaching a connection's session does not, because
@@ -10,7 +10,7 @@ A usable instance becomes unconfirmed (see ``_protocol.unconfirmed``) if anythin
 
 from typing import Final
 
-from waypost._protocol.commands import MarkRestored, Outcome, SetRouting
+from waypost._protocol.native.commands import MarkRestored, Outcome, SetRouting
 from waypost._server.catalog.checks import SIGNS_OF_LIFE, set_silence
 from waypost._server.catalog.rollouts import in_state
 from waypost._server.catalog.routing import set_routing

@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import ActFor, Outcome, Refused, SetRouting
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native.commands import ActFor, Outcome, Refused, SetRouting
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog import rollouts
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.state import Catalog

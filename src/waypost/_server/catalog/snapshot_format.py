@@ -64,14 +64,19 @@ from zlib import crc32
 
 import msgspec
 
-from waypost._protocol.commands import Outcome
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, EntrySource
+from waypost._protocol.access.identities import Identity
+from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.health_checks import NodeEntry, NodeName
-from waypost._protocol.identities import Identity
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.native.commands import Outcome
+from waypost._protocol.native.declarations import (
+    DeclaredNamespace,
+    DeclaredService,
+    EntryKey,
+    EntrySource,
+)
+from waypost._protocol.native.wire import WRITES_PER_CLIENT
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.versions import NEWEST
-from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
 from waypost._server.catalog.history import CHANGES_MAX, Block, EntryChanges, History

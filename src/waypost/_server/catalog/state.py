@@ -5,13 +5,13 @@ from itertools import filterfalse
 
 import msgspec
 
-from waypost._protocol.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.commands import ActFor, Command, Outcome, Suspect
-from waypost._protocol.credentials import AuthMode
-from waypost._protocol.declarations import Entry, EntryChange
+from waypost._protocol.access.credentials import AuthMode
+from waypost._protocol.access.identities import may_register
+from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import may_register
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native.commands import ActFor, Command, Outcome, Suspect
+from waypost._protocol.native.declarations import Entry, EntryChange
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins

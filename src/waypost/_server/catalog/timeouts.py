@@ -10,8 +10,8 @@ an instance when the last healthy one leaves.
 
 from msgspec.structs import replace
 
-from waypost._protocol.preference import REJECTED, tier_of
-from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._protocol.routing.preference import REJECTED, tier_of
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.checks import set_checked
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.state import Catalog

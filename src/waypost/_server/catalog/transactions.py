@@ -14,7 +14,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._protocol.native.commands import (
     CheckKey,
     Deregister,
     DropCheck,
@@ -31,7 +32,6 @@ from waypost._protocol.commands import (
     Register,
     Transact,
 )
-from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._server.catalog.checks import drop_check, put_check
 from waypost._server.catalog.draft import Draft, Miss
 from waypost._server.catalog.instances import deregister, register

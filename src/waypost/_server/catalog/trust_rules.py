@@ -12,16 +12,9 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from waypost._protocol.claims import Claims
-from waypost._protocol.commands import (
-    DropTrustRule,
-    Outcome,
-    PurgeRevoked,
-    PutTrustRule,
-    Refused,
-)
-from waypost._protocol.identities import Credential, Identity
-from waypost._protocol.trust_rules import (
+from waypost._protocol.access.claims import Claims
+from waypost._protocol.access.identities import Credential, Identity
+from waypost._protocol.access.trust_rules import (
     RULES_MAX,
     Match,
     Mismatch,
@@ -32,6 +25,13 @@ from waypost._protocol.trust_rules import (
     match_claims,
     may_widen,
     rule_name_of,
+)
+from waypost._protocol.native.commands import (
+    DropTrustRule,
+    Outcome,
+    PurgeRevoked,
+    PutTrustRule,
+    Refused,
 )
 from waypost._server.catalog.identities import (
     access_changed,

@@ -8,11 +8,11 @@ import asyncio
 import logging
 from itertools import count
 
-from waypost._client.backoff import BACKOFF
-from waypost._client.rng import random
-from waypost._protocol.certificates import signing_request
-from waypost._protocol.connection_string import ConnectionString
-from waypost._protocol.identities import sha256_of
+from waypost._client.link.backoff import BACKOFF
+from waypost._os.rng import random
+from waypost._protocol.access.certificates import signing_request
+from waypost._protocol.access.connection_string import ConnectionString
+from waypost._protocol.access.identities import sha256_of
 from waypost._server.cluster.bootstrap import redeem_invite
 from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.directory_identity import DirectoryIdentity, member_identity

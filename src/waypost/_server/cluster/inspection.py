@@ -19,7 +19,7 @@ from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.records import BODY_START
 from waypost._consensus.storage.restart import recover_directory
 from waypost._consensus.storage.snapshots import SnapshotInfo, chunks_of, read_snapshot_info
-from waypost._protocol.commands import decode_batch
+from waypost._protocol.native.commands import decode_batch
 from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.failed_entry import FailedEntry

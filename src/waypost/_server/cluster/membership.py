@@ -18,8 +18,13 @@ import msgspec
 
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.epochs.member import MemberStatus
-from waypost._protocol import admin_wire, wire
-from waypost._protocol.admin_wire import UNREACHABLE, ClusterRequest, ClusterState, MemberView
+from waypost._protocol.native import admin_wire, wire
+from waypost._protocol.native.admin_wire import (
+    UNREACHABLE,
+    ClusterRequest,
+    ClusterState,
+    MemberView,
+)
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.engine.etcd.external_log import ANYWAY, EtcdLogs

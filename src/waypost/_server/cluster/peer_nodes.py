@@ -8,8 +8,8 @@ import msgspec
 
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
-from waypost._protocol.admin_wire import ClusterRequest, ClusterState, MemberView
-from waypost._protocol.provider_wire import Drained
+from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
+from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.versions import Build
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.learners import MISSING_NS, NEAR_NS, Learners

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from waypost._consensus.storage.files import sync_to_disk
-from waypost._protocol.diagnostics import BackupSchedule
+from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal

@@ -18,10 +18,10 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._client.host_names import connect_to_any, server_names
 from waypost._consensus.storage.disk import Disk
-from waypost._protocol.frames import encode_frame
-from waypost._protocol.host_port import split_host_port
+from waypost._net.host_names import connect_to_any, server_names
+from waypost._net.host_port import split_host_port
+from waypost._protocol.native.frames import encode_frame
 from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.bootstrap import StartupConnection
 from waypost._server.cluster.directory_identity import (

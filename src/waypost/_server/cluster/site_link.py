@@ -24,14 +24,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._client.channel import Channel
-from waypost._client.connection import Connection, error_of
-from waypost._client.live_views import HOLD_S
-from waypost._client.options import ConnectOptions
-from waypost._protocol import wire
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.routing import RoutingRule, validate_rule
-from waypost._protocol.unconfirmed import HOLD_MAX_S, is_awaited
+from waypost._client.consumer.live_views import HOLD_S
+from waypost._client.link.channel import Channel
+from waypost._client.link.connection import Connection, error_of
+from waypost._client.settings.options import ConnectOptions
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.native import wire
+from waypost._protocol.routing.rules import RoutingRule, validate_rule
+from waypost._protocol.routing.unconfirmed import HOLD_MAX_S, is_awaited
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites

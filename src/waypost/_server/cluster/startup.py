@@ -15,7 +15,6 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.rng import random
 from waypost._consensus.core.contract import Boot, Core
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.paxos import PaxosCore
@@ -27,9 +26,10 @@ from waypost._consensus.epochs.member import Member
 from waypost._consensus.storage.disk import NO_ROOM, Disk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
-from waypost._protocol.connection_string import ConnectionString
-from waypost._protocol.host_port import split_host_port
-from waypost._protocol.ip import is_loopback
+from waypost._net.host_port import split_host_port
+from waypost._net.ip import is_loopback
+from waypost._os.rng import random
+from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.versions import NEWEST, V1
 from waypost._server.catalog.snapshot_format import load

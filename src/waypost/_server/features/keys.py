@@ -14,7 +14,18 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Final, assert_never
 
-from waypost._protocol.commands import (
+from waypost._protocol.access.key_names import full_key, short_key
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.health_checks import (
+    ALIVE,
+    NodeName,
+    agent_session,
+    validate_check,
+    validate_check_id,
+    validate_node,
+    validate_node_name,
+)
+from waypost._protocol.native.commands import (
     Attach,
     CheckKey,
     CloseLockSession,
@@ -31,17 +42,6 @@ from waypost._protocol.commands import (
     ReadKey,
     Transact,
 )
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import (
-    ALIVE,
-    NodeName,
-    agent_session,
-    validate_check,
-    validate_check_id,
-    validate_node,
-    validate_node_name,
-)
-from waypost._protocol.key_names import full_key, short_key
 from waypost._server.catalog.lock_sessions import (
     LEASE_TTLS,
     lost_check,

@@ -9,21 +9,21 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol import wire
-from waypost._protocol.commands import (
+from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.access.identities import OPERATOR
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import (
     OperatorValues,
     Override,
     OverrideField,
     Register,
 )
-from waypost._protocol.credentials import ANYONE
-from waypost._protocol.identities import OPERATOR
+from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.overrides import (
     REASON_CHARS_MAX,
     InstanceOverride,
     OverrideList,
 )
-from waypost._protocol.provider_wire import Drained
 from waypost._server.catalog.overrides import expiry_ms
 from waypost._server.catalog.permissions import may_operate
 from waypost._server.catalog.state import Catalog

@@ -8,7 +8,7 @@ import ssl
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._protocol.certificates import SigningKey, is_signed_by, registry_certificate
+from waypost._protocol.access.certificates import SigningKey, is_signed_by, registry_certificate
 from waypost._server.pki.node_keys import NodeKeys
 
 

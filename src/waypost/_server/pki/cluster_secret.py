@@ -7,8 +7,8 @@ from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._protocol import certificates
-from waypost._protocol.credentials import (
+from waypost._protocol.access import certificates
+from waypost._protocol.access.credentials import (
     HEX_DIGITS_MIN,
     INVITE_PREFIX,
     SECRET_BYTES,

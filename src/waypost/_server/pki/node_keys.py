@@ -25,7 +25,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from waypost._protocol.certificates import (
+from waypost._protocol.access.certificates import (
     generate_key,
     key_hash,
     key_pem,

@@ -17,7 +17,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._protocol.certificates import (
+from waypost._protocol.access.certificates import (
     generate_key,
     key_pem,
     registry_certificate,

@@ -2,10 +2,10 @@
 
 from collections.abc import Awaitable, Callable
 
-from waypost._protocol.commands import Command, Outcome, RaiseVersion, encode_part
 from waypost._protocol.exact_version import exact_version
+from waypost._protocol.native.commands import Command, Outcome, RaiseVersion, encode_part
+from waypost._protocol.native.provider_wire import Outcomes
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.provider_wire import Outcomes
 from waypost._protocol.versions import NEWEST, Build
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.errors import unwrap

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from waypost._balance.explanation import Choice
-from waypost._protocol.diagnostics import TrafficFigures
+from waypost._protocol.native.diagnostics import TrafficFigures
 from waypost._server.indexes import discard_from
 from waypost._server.tenants import SharedLimit
 from waypost.errors import Invalid

@@ -5,8 +5,8 @@
 import asyncio
 from typing import Final
 
-from waypost._protocol.admin_wire import ClusterRequest, ClusterState, MemberView
-from waypost._protocol.provider_wire import Drained
+from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
+from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.versions import Build
 from waypost._server.registry.peer_interfaces import Channel, PeerSecurity, Receiver
 from waypost.errors import Invalid, Rejected, Unavailable

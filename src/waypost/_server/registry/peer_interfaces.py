@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from waypost._consensus.epochs.peer_messages import PeerMessage
-from waypost._protocol.admin_wire import ClusterRequest, ClusterState, MemberView
-from waypost._protocol.provider_wire import Drained
+from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
+from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.versions import Build
 from waypost._server.transport.peer_frames import Admitted, Invited
 

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.commands import MarkRestored, Outcome, encode_part
+from waypost._protocol.native.commands import MarkRestored, Outcome, encode_part
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.rows import Row, confirmed, unpack
 from waypost._server.registry.writes.queue import WriteQueue

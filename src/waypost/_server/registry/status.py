@@ -1,10 +1,10 @@
 """Build the status report of a node."""
 
-from waypost._protocol.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.identities import IMPLIED, grants_text
 from waypost._protocol.exact_version import exact_version
-from waypost._protocol.identities import IMPLIED, grants_text
+from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.versions import Build
-from waypost._protocol.wire import NodeStatus
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites

@@ -24,7 +24,7 @@ from typing import Any, Final, TypeVarTuple
 
 import msgspec
 
-from waypost._log_limit import LogLimit
+from waypost._os.log_limit import LogLimit
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost.errors import WaypostError
 from waypost.model._names import command_argument

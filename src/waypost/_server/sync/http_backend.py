@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import httpx2
 
-from waypost._client.host_names import lookup_allowance_s
+from waypost._net.host_names import lookup_allowance_s
 from waypost._server.sync.backend import TIMEOUT_S, SingleWrites, for_each
 from waypost._server.sync.entries import BackendEntry
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError

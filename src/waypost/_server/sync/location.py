@@ -8,9 +8,9 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from waypost._protocol.credentials import without_misplaced_secret
-from waypost._protocol.host_port import join_host_port, parse_host_port, split_host_port
-from waypost._protocol.ip import is_loopback
+from waypost._net.host_port import join_host_port, parse_host_port, split_host_port
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost._server.sync.entries import digest
 from waypost.errors import Invalid, none_of
 

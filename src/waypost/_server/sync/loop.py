@@ -14,8 +14,8 @@ from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Final, TypeVar, cast
 
-from waypost._client.backoff import Backoff
-from waypost._client.rng import random
+from waypost._client.link.backoff import Backoff
+from waypost._os.rng import random
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.sync.backend import Backend
 from waypost._server.sync.disappearances import DOUBT_S

@@ -17,7 +17,7 @@ import httptools
 import httpx2
 import msgspec
 
-from waypost._client.host_names import lookup_allowance_s
+from waypost._net.host_names import lookup_allowance_s
 from waypost._server.sync.backend import TIMEOUT_S
 from waypost.errors import Unavailable
 

@@ -25,8 +25,8 @@ from ipaddress import (
 )
 from typing import Final, Literal
 
-from waypost._protocol.ip import Address, is_loopback, read_address
-from waypost._protocol.name_caches import name_cache
+from waypost._net.ip import Address, is_loopback, read_address
+from waypost._net.name_caches import name_cache
 from waypost.errors import Invalid
 
 Network = IPv4Network | IPv6Network

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, TypeVar
 
-from waypost._client.host_names import (
+from waypost._net.host_names import (
     NAMES_MAX,
     THREADS_MAX,
     HostNames,
@@ -26,7 +26,7 @@ from waypost._client.host_names import (
     address_family,
     try_each,
 )
-from waypost._protocol.ip import Address, is_loopback, read_address
+from waypost._net.ip import Address, is_loopback, read_address
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from waypost._protocol.commands import Origin, Outcome
+from waypost._protocol.native.commands import Origin, Outcome
 from waypost._protocol.versions import Build
 from waypost.errors import Invalid, repr_without
 

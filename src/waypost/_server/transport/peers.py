@@ -29,11 +29,11 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
-from waypost._client.backoff import Backoff
-from waypost._client.host_names import connect_to_any, server_names
-from waypost._protocol import wire
-from waypost._protocol.frames import FrameReader, encode_frame
-from waypost._protocol.host_port import split_host_port
+from waypost._client.link.backoff import Backoff
+from waypost._net.host_names import connect_to_any, server_names
+from waypost._net.host_port import split_host_port
+from waypost._protocol.native import wire
+from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._server.pki.node_keys import (
     NodeKeys,
     PeerCredentials,

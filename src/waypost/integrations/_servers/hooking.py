@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, Final
 
-from waypost._client.application import never_raises
+from waypost._os.safe_logging import never_raises
 from waypost._serving.channel import parent_owners
 from waypost._serving.hook import Hook, hooks_in
 from waypost._serving.messages import State

@@ -9,8 +9,8 @@ import os
 import sys
 from typing import Any, Final
 
-from waypost._client.forks import running_uwsgi
-from waypost._client.os_threads import Flag, start_thread
+from waypost._os.forks import running_uwsgi
+from waypost._os.threads import Flag, start_thread
 from waypost._serving.channel import parent_owners
 from waypost._serving.hook import Hook
 from waypost._serving.observer import Observer, stop_signal

@@ -13,9 +13,9 @@ import signal
 from functools import partial
 from typing import Any, Final
 
-from waypost._client.application import SafeLogger
-from waypost._client.forks import after_uwsgi_fork, running_uwsgi
-from waypost._client.os_threads import OsLock, start_thread, unpatched
+from waypost._os.forks import after_uwsgi_fork, running_uwsgi
+from waypost._os.safe_logging import SafeLogger
+from waypost._os.threads import OsLock, start_thread, unpatched
 from waypost._serving.channel import parent_owners
 from waypost._serving.hook import Hook
 from waypost._serving.observer import Observer, leave_all, observers

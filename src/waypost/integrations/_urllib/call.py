@@ -23,9 +23,9 @@ from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems, baggage_in, with_baggage
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.lanes import mark_of
-from waypost._protocol.call_target import TARGET_HEADER, target_of
-from waypost._protocol.destinations import Destination, destination_of
+from waypost._client.settings.lanes import mark_of
+from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
+from waypost._protocol.calls.destinations import Destination, destination_of
 from waypost.integrations._urllib.responses import begin_response
 
 Open = Callable[[Any, bool], Any]

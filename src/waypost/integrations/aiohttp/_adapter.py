@@ -27,10 +27,10 @@ from waypost._calls.open_websocket import is_websocket
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.lanes import mark_of
-from waypost._protocol.baggage import BAGGAGE_HEADER
-from waypost._protocol.call_target import TARGET_HEADER
-from waypost._protocol.http_methods import IDEMPOTENT_METHODS
+from waypost._client.settings.lanes import mark_of
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER
+from waypost._protocol.calls.call_target import TARGET_HEADER
+from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.aiohttp._connections import Attempt, Connector
 from waypost.integrations.aiohttp._internals import call_identity, total_timeout

@@ -22,9 +22,9 @@ from waypost._calls.call import shorter
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.loops import AsyncCall
 from waypost._calls.reuse import is_too_old, reuse_of
-from waypost._protocol.addresses import Address
-from waypost._protocol.call_target import target_of
-from waypost._protocol.destinations import Destination
+from waypost._protocol.access.addresses import Address
+from waypost._protocol.calls.call_target import target_of
+from waypost._protocol.calls.destinations import Destination
 from waypost.model import Instance
 
 

@@ -5,10 +5,10 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from waypost._client.lanes import context_lane
-from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
-from waypost._protocol.call_target import MISDIRECTED, TARGET_HEADER
-from waypost._protocol.statuses import EXCEPTION, status_of_http
+from waypost._client.settings.lanes import context_lane
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.calls.call_target import MISDIRECTED, TARGET_HEADER
+from waypost._protocol.reports.statuses import EXCEPTION, status_of_http
 from waypost._serving.hook import Hook
 from waypost._serving.load_meter import MeasuredRequest
 from waypost._serving.request_kinds import kind_of

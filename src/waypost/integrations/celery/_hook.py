@@ -3,7 +3,7 @@
 from typing import TypeVar, Unpack
 
 from waypost._calls.balancer import Balancer, router_of
-from waypost._protocol.concealed import conceal
+from waypost._os.concealed import conceal
 from waypost._serving.hook import Hook
 from waypost.integrations._options import HookOptions, checked_options, conceal_registry
 from waypost.integrations.celery._lanes import mark_published_tasks

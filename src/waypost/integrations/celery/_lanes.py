@@ -9,8 +9,8 @@ from importlib import import_module
 from typing import Any
 
 from waypost._calls.balancer import CallRouter
-from waypost._client.lanes import context_lane, mark_of
-from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
+from waypost._client.settings.lanes import context_lane, mark_of
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
 from waypost.model import lane_name, split_lane
 
 

@@ -6,7 +6,7 @@ from typing import Any, Unpack
 
 import grpc
 
-from waypost._client import signals
+from waypost._os import signals
 from waypost._serving.hook import Hook
 from waypost.integrations._options import ServeOptions, checked_options, conceal_registry
 from waypost.integrations.grpc._call_meter import CallMeter

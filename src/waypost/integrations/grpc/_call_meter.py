@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import grpc
 
-from waypost._client.lanes import LaneScope
-from waypost._protocol.baggage import BAGGAGE_HEADER, lane_in
-from waypost._protocol.statuses import EXCEPTION
+from waypost._client.settings.lanes import LaneScope
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER, lane_in
+from waypost._protocol.reports.statuses import EXCEPTION
 from waypost._serving.load_meter import LoadMeter, MeasuredRequest
 from waypost._serving.request_kinds import PROBE_METHODS
 from waypost.integrations.grpc._internals import handlers_of

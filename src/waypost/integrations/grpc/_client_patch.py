@@ -29,7 +29,7 @@ def install(module: Any, registry: Any) -> None:
 
 def _is_for_instance(options: Any) -> bool:
     """Return True for the adapter's channel to an instance whose own host ends in ".waypost"."""
-    from waypost._protocol.call_target import TARGET_HEADER
+    from waypost._protocol.calls.call_target import TARGET_HEADER
 
     return TARGET_HEADER in str(dict(options).get("grpc.secondary_user_agent"))
 

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import grpc
 
-from waypost._protocol.call_target import REJECTED_HEADER, TARGET_HEADER
+from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER
 from waypost._serving.target_check import REJECTION, rejected_target
 
 _PRODUCT: Final = f"{TARGET_HEADER}/"

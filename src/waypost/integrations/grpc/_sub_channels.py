@@ -24,12 +24,12 @@ from waypost._calls.request import (
 )
 from waypost._calls.route import Route
 from waypost._calls.service_names import LITERAL, SUFFIX, candidates_of
-from waypost._client.lanes import Mark, lane_or, mark_of
-from waypost._client.service import LiveService, StartedCall
-from waypost._protocol.call_target import REJECTED_HEADER, TARGET_HEADER, target_of
-from waypost._protocol.destinations import Destination
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.tally import is_early
+from waypost._client.consumer.service import LiveService, StartedCall
+from waypost._client.settings.lanes import Mark, lane_or, mark_of
+from waypost._net.host_port import join_host_port
+from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER, target_of
+from waypost._protocol.calls.destinations import Destination
+from waypost._protocol.reports.tally import is_early
 from waypost.integrations.grpc._internals import is_connecting, is_disconnected, layers_of
 from waypost.model import Instance, dotted_name, validate_service
 

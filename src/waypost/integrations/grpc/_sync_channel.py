@@ -15,7 +15,7 @@ from waypost._balance import TrackedEndpoint
 from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
 from waypost._calls.loops import SyncCall
-from waypost._client.application import never_raises
+from waypost._os.safe_logging import never_raises
 from waypost.integrations.grpc._internals import connects, layers_of, replace_inner
 from waypost.integrations.grpc._sub_channels import (
     STATE_POLL_S,

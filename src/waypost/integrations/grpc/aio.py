@@ -15,7 +15,7 @@ from waypost._balance import TrackedEndpoint
 from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
 from waypost._calls.loops import AsyncCall
-from waypost._client.lanes import Mark
+from waypost._client.settings.lanes import Mark
 from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
 from waypost.integrations.grpc._internals import CONNECTING, expose_interceptors

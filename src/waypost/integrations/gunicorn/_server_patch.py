@@ -11,8 +11,8 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
-from waypost._client.os_threads import start_thread
-from waypost._client.variables import VERSION_VARIABLE
+from waypost._client.settings.variables import VERSION_VARIABLE
+from waypost._os.threads import start_thread
 from waypost._serving.channel import parent_owners
 from waypost._serving.hook import hooks_in
 from waypost._serving.lifespan import follow_lifespan

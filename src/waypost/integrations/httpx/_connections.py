@@ -19,9 +19,9 @@ from waypost._balance import TrackedEndpoint
 from waypost._calls import any_loop
 from waypost._calls.call import CONNECT_S, shorter
 from waypost._calls.reuse import is_too_old, reuse_of
-from waypost._client.host_names import is_ip_address
-from waypost._protocol.call_target import target_of
-from waypost._protocol.destinations import Destination
+from waypost._net.host_names import is_ip_address
+from waypost._protocol.calls.call_target import target_of
+from waypost._protocol.calls.destinations import Destination
 from waypost.integrations.httpx._internals import wrap_network_backend
 from waypost.model import Instance
 

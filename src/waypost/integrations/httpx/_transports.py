@@ -33,9 +33,9 @@ from waypost._calls.request import (
 )
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.lanes import Mark, mark_of
-from waypost._protocol.call_target import TARGET_HEADER
-from waypost._protocol.http_methods import SAFE_METHODS
+from waypost._client.settings.lanes import Mark, mark_of
+from waypost._protocol.calls.call_target import TARGET_HEADER
+from waypost._protocol.calls.http_methods import SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.httpx._connections import (
     InstanceTransport,

@@ -16,9 +16,9 @@ from waypost._calls.instance_pools import InstancePools
 from waypost._calls.request import text_of
 from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.lanes import mark_of
-from waypost._protocol.baggage import BAGGAGE_HEADER
-from waypost._protocol.destinations import Destination
+from waypost._client.settings.lanes import mark_of
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER
+from waypost._protocol.calls.destinations import Destination
 from waypost.integrations.urllib3._call import Urllib3Call
 from waypost.integrations.urllib3._connections import InstanceManager
 from waypost.integrations.urllib3._retry import run_with_retry

@@ -10,7 +10,7 @@ from urllib3.poolmanager import PoolKey
 
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
-from waypost._client.lanes import mark_of
+from waypost._client.settings.lanes import mark_of
 from waypost.integrations._options import check_options
 from waypost.integrations.urllib3._connections import InstanceManager
 from waypost.integrations.urllib3._pool import NamedPool

@@ -15,7 +15,7 @@ from waypost._calls.loops import SyncCall
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
-from waypost._protocol.call_target import target_of
+from waypost._protocol.calls.call_target import target_of
 from waypost.integrations.urllib3 import _body
 from waypost.integrations.urllib3._connections import Attempt, attempt, is_unsent, mark_unsent
 

@@ -20,8 +20,8 @@ from urllib3 import Timeout, connection, connectionpool
 from waypost._balance import TrackedEndpoint
 from waypost._calls.call import shorter
 from waypost._calls.reuse import is_too_old, reuse_of
-from waypost._protocol.call_target import TARGET_HEADER
-from waypost._protocol.destinations import Destination
+from waypost._protocol.calls.call_target import TARGET_HEADER
+from waypost._protocol.calls.destinations import Destination
 from waypost.integrations._urllib.responses import begin_response
 from waypost.integrations.urllib3._internals import RedirectedPool, use_pools
 

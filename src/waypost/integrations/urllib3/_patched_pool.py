@@ -17,8 +17,8 @@ from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.request import text_of
 from waypost._calls.service_names import host_header
-from waypost._client.lanes import mark_of
-from waypost._protocol.destinations import Destination
+from waypost._client.settings.lanes import mark_of
+from waypost._protocol.calls.destinations import Destination
 from waypost.integrations._client_patches import POOLS
 from waypost.integrations.urllib3._connections import InstanceConnection
 from waypost.integrations.urllib3._internals import PlainConnection, RedirectedPool

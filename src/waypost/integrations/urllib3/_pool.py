@@ -15,7 +15,7 @@ from waypost._calls.request import baggage_in, text_of, with_baggage
 from waypost._calls.route import Route
 from waypost._calls.service_names import host_header
 from waypost._calls.tls import as_called, with_scheme
-from waypost._client.lanes import mark_of
+from waypost._client.settings.lanes import mark_of
 from waypost.integrations.urllib3._call import Urllib3Call
 from waypost.integrations.urllib3._retry import run_with_retry
 

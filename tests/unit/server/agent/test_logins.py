@@ -15,9 +15,9 @@ from tests.support.secured import administer, allow, bearer, connection_string_f
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.credentials import SECRET_BYTES
-from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.access.credentials import SECRET_BYTES
+from waypost._protocol.access.identities import Grants, sha256_of, token_of
 from waypost._server.agent import app, lookups
 from waypost._server.agent.cache import FILE, Cache
 from waypost._server.cluster.restore import restore

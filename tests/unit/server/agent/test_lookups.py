@@ -20,9 +20,9 @@ from tests.support.sites import SiteNetwork
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import wait_until
 from tests.unit.server.agent.test_cache import fill_disk
-from waypost._client.failover import search_wait_ms
+from waypost._client.link.failover import search_wait_ms
+from waypost._net.host_port import split_host_port
 from waypost._protocol.health_checks import SESSION_TTL_MS
-from waypost._protocol.host_port import split_host_port
 from waypost._server.agent import lookups
 from waypost._server.agent.cache import DNS_OWNER, FILE
 from waypost._server.api.consul.call import Call

@@ -9,9 +9,9 @@ from tests.support.agents import running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from waypost._protocol.agent_wire import AgentQuery, AgentReply
-from waypost._protocol.commands import DropNode
 from waypost._protocol.health_checks import Check
+from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
+from waypost._protocol.native.commands import DropNode
 from waypost._server.agent import checks
 from waypost._server.api.dns.message import Question, read_query
 from waypost._server.features.checks import machines

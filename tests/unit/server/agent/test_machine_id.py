@@ -12,8 +12,9 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
-from waypost._protocol.agent_wire import AgentReport
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import ALIVE, Check, NodeEntry
+from waypost._protocol.native.agent_wire import AgentReport
+from waypost._protocol.native.commands import (
     Command,
     PutCheck,
     PutNode,
@@ -21,7 +22,6 @@ from waypost._protocol.commands import (
     RemoveMachine,
     ReportCheck,
 )
-from waypost._protocol.health_checks import ALIVE, Check, NodeEntry
 from waypost._server.agent.tunnels import Request, Tunnels
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog import nodes

@@ -18,7 +18,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.agent.test_logins import through
 from tests.unit.server.agent.test_xds import client_of, cut
 from tests.unit.server.api.xds.grpc_client import ports
-from waypost._protocol.identities import Grants
+from waypost._protocol.access.identities import Grants
 from waypost._server.agent import app, lookups
 from waypost._server.api.xds.resources import EDS, LDS
 from waypost._server.pki.operator_token import operator_token

@@ -8,7 +8,7 @@ from tests.support.agents import running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.startup import NodeConfig
 from waypost.model import Instance

@@ -19,9 +19,9 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
-from waypost._protocol import agent_wire, wire
+from waypost._net.host_port import split_host_port
 from waypost._protocol.health_checks import Check, is_live_agent
-from waypost._protocol.host_port import split_host_port
+from waypost._protocol.native import agent_wire, wire
 from waypost._server.agent import (
     accounts,
     cache,

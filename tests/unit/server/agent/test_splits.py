@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from tests.support.agents import running
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
-from waypost._protocol.host_port import split_host_port
-from waypost._protocol.routing import RoutingRule
+from waypost._net.host_port import split_host_port
+from waypost._protocol.routing.rules import RoutingRule
 
 
 async def test_agent_serves_the_equivalent_weights(server: LocalServer) -> None:

@@ -10,8 +10,8 @@ from tests.support.agents import running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
-from waypost._protocol.frames import encode_frame
+from waypost._protocol.native import wire
+from waypost._protocol.native.frames import encode_frame
 from waypost._server.agent.tunnels import RECEIVED_BYTES_MAX, NotSent, _Tunnel
 from waypost._server.listeners import HttpListener
 from waypost._server.tenants import SharedLimit, account_at

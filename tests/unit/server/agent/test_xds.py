@@ -19,12 +19,12 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.agent.test_logins import TOKEN, allow_briefly, expire, through
 from tests.unit.server.api.xds.grpc_client import ports
 from tests.unit.server.api.xds.test_drains import LONG_MS, begin_drain
-from waypost._net.open_files import files_max
-from waypost._protocol.call_settings import CallSettings
-from waypost._protocol.commands import Apply
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.host_port import split_host_port
-from waypost._protocol.identities import Grants
+from waypost._net.host_port import split_host_port
+from waypost._os.open_files import files_max
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.calls.call_settings import CallSettings
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.agent import forwarding, lookups, xds
 from waypost._server.agent.clients import ClientPolicy
 from waypost._server.agent.tunnels import NO_TOKEN

@@ -17,9 +17,9 @@ from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
 from tests.support.routing import lasting_rollout, write_rule
 from tests.support.waiting import wait_until
-from waypost._protocol.commands import Attach, Register, Suspect
-from waypost._protocol.offers import Offers
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native.commands import Attach, Register, Suspect
+from waypost._protocol.routing.offers import Offers
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.sync.backends.waypost import WaypostBackend

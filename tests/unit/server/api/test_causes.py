@@ -5,8 +5,8 @@ import pytest
 from tests.support.native_harness import native_harness
 from tests.support.nodes import LocalServer
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol import wire
-from waypost._protocol.commands import (
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import (
     Deregister,
     Detach,
     Expire,
@@ -15,7 +15,7 @@ from waypost._protocol.commands import (
     Register,
     SetHealth,
 )
-from waypost._protocol.frames import encode_frame
+from waypost._protocol.native.frames import encode_frame
 from waypost._server.interop.eureka.bodies import override_of, status_of
 from waypost.model import Instance
 

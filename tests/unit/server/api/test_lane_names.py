@@ -4,10 +4,15 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.test_splits import connect
-from waypost._protocol import wire
-from waypost._protocol.commands import Apply, Deregister
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService
-from waypost._protocol.identities import Grants, covers_service, may_register, validate_grants
+from waypost._protocol.access.identities import (
+    Grants,
+    covers_service,
+    may_register,
+    validate_grants,
+)
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import Apply, Deregister
+from waypost._protocol.native.declarations import DeclaredNamespace, DeclaredService
 from waypost.errors import Rejected
 from waypost.model import qualified, validate_service
 

@@ -16,10 +16,10 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import bearer, connected
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
-from waypost._protocol import provider_wire, wire
-from waypost._protocol.commands import Apply, Deregister, Register, SetHealth
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.identities import Grants
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import Apply, Deregister, Register, SetHealth
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.api.xds.resources import EDS, ResourceCache
 from waypost._server.sync.backends.waypost import WaypostBackend
 from waypost._server.sync.location import parse_location

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from tests.support.nodes import LocalServer
 from tests.support.secured import bearer
 from tests.unit.server.api.tokens import act_as, enforce, token_for
-from waypost._protocol.identities import Grants
+from waypost._protocol.access.identities import Grants
 from waypost._server.catalog.overrides import DRAIN_RETAINED_MS, RETAINED_MS
 from waypost.model import Instance
 

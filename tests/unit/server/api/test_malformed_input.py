@@ -15,7 +15,7 @@ import pytest
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.native_harness import native_harness
 from tests.support.nodes import LocalServer
-from waypost._protocol import wire
+from waypost._protocol.native import wire
 from waypost._server.interop import protobuf
 
 FEW: list[Any] = [2**64, -(2**63), "9" * 400, "a\x00\ud800", [[]], 10**400, "http://["]

@@ -10,7 +10,7 @@ from benchmarks.soak import rounds
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
-from waypost._protocol.commands import Deregister, Register
+from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.api.dns import replies
 from waypost._server.api.mcp_a2a import directory
 from waypost._server.api.nacos import catalog_view as nacos_view

@@ -12,8 +12,8 @@ from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.xds.grpc_client import ports as xds_ports
-from waypost._protocol.commands import Attach, Deregister, Register, Suspect
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native.commands import Attach, Deregister, Register, Suspect
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.xds.endpoints import (
     localities_of,
 )

@@ -22,12 +22,12 @@ from tests.unit.server.api.exposition import parse_metrics
 from tests.unit.server.api.tokens import enforce, token_for
 from waypost._cli import describe
 from waypost._client.registry import core_of
-from waypost._protocol import wire
-from waypost._protocol.diagnostics import ServiceTraffic
-from waypost._protocol.identities import Grants
-from waypost._protocol.rollouts import VersionShare
-from waypost._protocol.tally import Tally
-from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native import wire
+from waypost._protocol.native.diagnostics import ServiceTraffic
+from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
+from waypost._protocol.routing.rollouts import VersionShare
 from waypost._server.features.traffic.store import SLOT_S
 from waypost.model import Instance
 
@@ -214,7 +214,7 @@ async def test_describe_warns_of_calls_to_a_version_without_a_share() -> None:
 async def test_open_attempt_is_reported_once_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     async with traffic_harness() as harness:
         harness.traffic.shortest_s = 0.01
-        monkeypatch.setattr("waypost._client.traffic.OVERDUE_S", 0.05)
+        monkeypatch.setattr("waypost._client.consumer.traffic.OVERDUE_S", 0.05)
         async with (
             waypost.connect(harness.address, cache_dir=None) as registry,
             registry.service("orders").call(),

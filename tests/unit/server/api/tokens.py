@@ -1,8 +1,8 @@
 """Enforce authentication on a running node, with tokens that are derived from names."""
 
 from tests.support.nodes import LocalServer
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.access.identities import Grants, sha256_of, token_of
+from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 

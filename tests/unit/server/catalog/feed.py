@@ -1,6 +1,7 @@
 """A helper that applies commands to a catalog as consecutive log entries."""
 
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import SEVERITIES
+from waypost._protocol.native.commands import (
     Attach,
     Command,
     LogBatch,
@@ -10,7 +11,6 @@ from waypost._protocol.commands import (
     encode_batch,
     encode_part,
 )
-from waypost._protocol.health_checks import SEVERITIES
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Applied, Catalog

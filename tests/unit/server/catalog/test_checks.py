@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import Check, CheckState, NodeEntry, cut_output
+from waypost._protocol.native.commands import (
     Command,
     Deregister,
     Detach,
@@ -27,7 +28,6 @@ from waypost._protocol.commands import (
     encode_batch,
     encode_part,
 )
-from waypost._protocol.health_checks import Check, CheckState, NodeEntry, cut_output
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog

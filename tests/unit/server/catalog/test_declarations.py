@@ -7,7 +7,10 @@ from msgspec.structs import replace
 from tests.support.configurations import CONFIGURATIONS
 from tests.support.routing import canary_rule
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.commands import (
+from waypost._protocol.access.credentials import DNS
+from waypost._protocol.access.identities import Grants, Quota, sha256_of
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.native.commands import (
     ActFor,
     Apply,
     Outcome,
@@ -17,10 +20,7 @@ from waypost._protocol.commands import (
     SetAccess,
     SetRouting,
 )
-from waypost._protocol.credentials import DNS
-from waypost._protocol.declarations import DeclaredService, EntrySource
-from waypost._protocol.identities import Grants, Quota, sha256_of
-from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.native.declarations import DeclaredService, EntrySource
 from waypost._server.catalog import declarations
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog

@@ -2,7 +2,9 @@
 
 import pytest
 
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.native.commands import (
     AddCredential,
     Command,
     EndLogin,
@@ -12,8 +14,6 @@ from waypost._protocol.commands import (
     PutIdentity,
     PutTrustRule,
 )
-from waypost._protocol.identities import Grants
-from waypost._protocol.trust_rules import TrustRule
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.identities import EXPIRED_MAX
 from waypost._server.catalog.snapshot_format import dump, load

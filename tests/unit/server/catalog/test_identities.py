@@ -3,7 +3,8 @@
 import pytest
 
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import CREDENTIALS_MAX, Grants, Identity
+from waypost._protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
     AddCredential,
@@ -16,7 +17,6 @@ from waypost._protocol.commands import (
     SetAccess,
     Sweep,
 )
-from waypost._protocol.identities import CREDENTIALS_MAX, Grants, Identity
 from waypost._server.catalog.snapshot_format import digest, dump, load
 
 ADMIN = PutIdentity("ann", Grants(admin=True), b"a" * 32)

@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import (
     Attach,
     Command,
     Deregister,
@@ -17,7 +18,6 @@ from waypost._protocol.commands import (
     ReportCheck,
     SetHealth,
 )
-from waypost._protocol.health_checks import Check
 from waypost.model import Health, is_pickable
 from waypost.model._limits import CHECKS_PER_OWNER_MAX
 

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.native.commands import (
     Attach,
     CheckKey,
     CloseLockSession,
@@ -35,7 +36,6 @@ from waypost._protocol.commands import (
     encode_batch,
     encode_part,
 )
-from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.draft import READ_BYTES_MAX, Miss
 from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX, session_of

@@ -5,7 +5,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import Grants, Identity, Quota
+from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import (
     ActFor,
     Attach,
     Command,
@@ -22,8 +24,6 @@ from waypost._protocol.commands import (
     SetHealth,
     cost_of,
 )
-from waypost._protocol.health_checks import Check
-from waypost._protocol.identities import Grants, Identity, Quota
 from waypost._server.catalog import overrides
 from waypost._server.catalog.permissions import may
 from waypost._server.catalog.snapshot_format import digest, dump, load

@@ -8,7 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import OPERATOR, Grants, Quota
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.native.commands import (
     ActFor,
     Attach,
     ClientCommand,
@@ -36,8 +38,6 @@ from waypost._protocol.commands import (
     RevokeIdentity,
     Transact,
 )
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.identities import OPERATOR, Grants, Quota
 from waypost._server.catalog import ownership
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest, dump, load

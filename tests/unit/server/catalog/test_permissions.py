@@ -10,8 +10,19 @@ from hypothesis import strategies as st
 
 from tests.support.frame_kinds import REQUEST_KINDS
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
-from waypost._protocol import wire
-from waypost._protocol.commands import (
+from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.access.identities import (
+    Grants,
+    Identity,
+    covers,
+    covers_all,
+    covers_service,
+    validate_grants,
+)
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import (
     ActFor,
     AddCredential,
     AdmitNode,
@@ -67,18 +78,7 @@ from waypost._protocol.commands import (
     Sweep,
     Transact,
 )
-from waypost._protocol.credentials import ANYONE
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.identities import (
-    Grants,
-    Identity,
-    covers,
-    covers_all,
-    covers_service,
-    validate_grants,
-)
-from waypost._protocol.trust_rules import TrustRule
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.catalog.permissions import lock_session_id_of, may, may_request, session_of
 from waypost.model import Attachment, Instance
 

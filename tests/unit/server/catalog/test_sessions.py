@@ -1,7 +1,7 @@
 """The session table and its indexes."""
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.commands import Register
+from waypost._protocol.native.commands import Register
 from waypost._server.catalog.tables.sessions import (
     HELD_ROOM_MIN,
     SHARDS,

@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
 from tests.unit.server.catalog.workload import batches
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import Check, CheckState, NodeEntry
+from waypost._protocol.native.commands import (
     Attach,
     Expire,
     LogBatch,
@@ -26,7 +27,6 @@ from waypost._protocol.commands import (
     SetHealth,
     Suspect,
 )
-from waypost._protocol.health_checks import Check, CheckState, NodeEntry
 from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import Origins

@@ -5,7 +5,8 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.native.commands import (
     Attach,
     CheckKey,
     Command,
@@ -26,7 +27,6 @@ from waypost._protocol.commands import (
     Transact,
     decode_batch,
 )
-from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._server.catalog.draft import Miss
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog

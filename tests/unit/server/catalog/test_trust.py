@@ -1,6 +1,6 @@
 """Tests for the commands that manage invites and node keys."""
 
-from waypost._protocol.commands import (
+from waypost._protocol.native.commands import (
     AdmitNode,
     Command,
     DismissNode,

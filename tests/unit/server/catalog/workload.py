@@ -6,7 +6,8 @@ from typing import Literal
 
 from msgspec import structs
 
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
+from waypost._protocol.native.commands import (
     Attach,
     CheckKey,
     CloseLockSession,
@@ -33,7 +34,6 @@ from waypost._protocol.commands import (
     Sweep,
     Transact,
 )
-from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog

@@ -9,9 +9,15 @@ from tests.support.clusters import Cluster
 from tests.support.next_release import NEXT_VERSION, support_next_version
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._protocol import commands
-from waypost._protocol.admin_wire import ClusterRequest
-from waypost._protocol.commands import FireEvent, LogBatch, RaiseVersion, SetAccess, decode_part
+from waypost._protocol.native import commands
+from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._protocol.native.commands import (
+    FireEvent,
+    LogBatch,
+    RaiseVersion,
+    SetAccess,
+    decode_part,
+)
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load

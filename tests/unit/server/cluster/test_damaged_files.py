@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost._protocol.commands import PutKey
+from waypost._protocol.native.commands import PutKey
 from waypost._server.app import Server
 from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.restore import restore

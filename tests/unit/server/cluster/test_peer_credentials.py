@@ -8,8 +8,8 @@ import pytest
 
 import waypost
 from tests.support.clusters import Cluster
-from waypost._protocol import wire
-from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.native import wire
+from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._protocol.versions import NEWEST, Build
 from waypost._server.pki.cluster_secret import generate_cluster_secret, read_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.clusters import Cluster
 from waypost._client.admin import request_access
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.access.identities import Grants, sha256_of, token_of
+from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server import app
 from waypost._server.cluster.restore import restore
 from waypost._server.features.access.securing import wait_until_secured

@@ -11,8 +11,9 @@ import pytest
 
 from simulator.simdisk import SimDisk
 from tests.support.waiting import wait_until
-from waypost._protocol.agent_wire import AgentReport
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.agent_wire import AgentReport
+from waypost._protocol.native.commands import (
     ActFor,
     Attach,
     Command,
@@ -24,8 +25,7 @@ from waypost._protocol.commands import (
     SetHealth,
     encode_part,
 )
-from waypost._protocol.identities import Grants
-from waypost._protocol.wire import Resolve
+from waypost._protocol.native.wire import Resolve
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine import state_snapshots

@@ -6,7 +6,11 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from waypost._protocol.certificates import registry_certificate, registry_key, server_certificate
+from waypost._protocol.access.certificates import (
+    registry_certificate,
+    registry_key,
+    server_certificate,
+)
 
 AUTHORITY = registry_key(b"external authority")
 AUTHORITY_PEM = registry_certificate(AUTHORITY).public_bytes(Encoding.PEM).decode()

@@ -10,7 +10,9 @@ import msgspec
 import pytest
 
 from tests.unit.server.catalog.feed import Feed
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.json_views import AUDIT_GAPS
+from waypost._protocol.native.commands import (
     ActFor,
     AddCredential,
     Command,
@@ -23,8 +25,6 @@ from waypost._protocol.commands import (
     Register,
     Transact,
 )
-from waypost._protocol.identities import Grants
-from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.audit import trail as audit_log

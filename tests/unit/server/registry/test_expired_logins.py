@@ -3,15 +3,15 @@
 import pytest
 
 from tests.unit.server.registry.test_liveness import Cluster, Provider, silence
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.native.commands import (
     DropTrustRule,
     LogIn,
     PutTrustRule,
     Register,
     RevokeIdentity,
 )
-from waypost._protocol.identities import Grants
-from waypost._protocol.trust_rules import TrustRule
 from waypost._server.catalog import identities
 from waypost._server.catalog.tables.ownership import Share
 from waypost.model import Instance

@@ -5,8 +5,15 @@ import asyncio
 import pytest
 
 from tests.unit.server.registry.recorders import RecordingOwner
-from waypost._protocol.commands import Attach, Command, LogBatch, PutIdentity, Register, Secure
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.access.identities import Grants, sha256_of
+from waypost._protocol.native.commands import (
+    Attach,
+    Command,
+    LogBatch,
+    PutIdentity,
+    Register,
+    Secure,
+)
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest
 from waypost._server.catalog.state import Catalog

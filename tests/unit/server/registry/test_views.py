@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 import waypost._server.api
-from waypost._protocol.commands import Apply, Deregister, FireEvent, OpenLockSession, PutKey
-from waypost._protocol.declarations import DeclaredService
+from waypost._protocol.access.identities import Grants, Identity
 from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.identities import Grants, Identity
-from waypost._protocol.wire import Resolve
+from waypost._protocol.native.commands import Apply, Deregister, FireEvent, OpenLockSession, PutKey
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.wire import Resolve
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.app import build_features
 from waypost._server.catalog.rows import Records, pack

@@ -9,8 +9,14 @@ import pytest
 
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow
-from waypost._protocol.commands import Command, Deregister, PutIdentity, Register, RevokeIdentity
-from waypost._protocol.identities import Grants
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.commands import (
+    Command,
+    Deregister,
+    PutIdentity,
+    Register,
+    RevokeIdentity,
+)
 from waypost._server.catalog.permissions import OperationDenied
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import OperatorPrincipal, Principal, using_principal

@@ -9,13 +9,13 @@ import pytest
 
 from tests.support.name_server import NameServer
 from tests.support.waiting import wait_until
-from waypost._client import host_names
-from waypost._client.connection import ClientOrigin, open_connection
-from waypost._client.host_names import THREADS_MAX, HostNames
-from waypost._protocol.addresses import Address
-from waypost._protocol.frames import encode_frame
+from waypost._client.link.connection import ClientOrigin, open_connection
+from waypost._net import host_names
+from waypost._net.host_names import THREADS_MAX, HostNames
+from waypost._net.host_port import split_host_port
+from waypost._protocol.access.addresses import Address
 from waypost._protocol.health_checks import Check
-from waypost._protocol.host_port import split_host_port
+from waypost._protocol.native.frames import encode_frame
 from waypost._server.app import Server
 from waypost._server.cluster import bootstrap
 from waypost._server.config import NodeConfig, ServerConfig

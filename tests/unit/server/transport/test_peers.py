@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from waypost._protocol import wire
-from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.native import wire
+from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._protocol.versions import NEWEST, Build
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (

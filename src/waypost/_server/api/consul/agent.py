@@ -26,16 +26,8 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.commands import (
-    Command,
-    Deregister,
-    DropCheck,
-    DropNode,
-    PutCheck,
-    PutNode,
-    Register,
-    SetHealth,
-)
+from waypost._net.host_port import join_host_port, split_host_port
+from waypost._net.ip import read_address
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.health_checks import (
     ALIVE,
@@ -50,8 +42,16 @@ from waypost._protocol.health_checks import (
     by_agent,
     is_live_agent,
 )
-from waypost._protocol.host_port import join_host_port, split_host_port
-from waypost._protocol.ip import read_address
+from waypost._protocol.native.commands import (
+    Command,
+    Deregister,
+    DropCheck,
+    DropNode,
+    PutCheck,
+    PutNode,
+    Register,
+    SetHealth,
+)
 from waypost._protocol.overrides import is_maintenance
 from waypost._server.api.consul.blocking_queries import remaining
 from waypost._server.api.consul.bodies import (

@@ -28,8 +28,8 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-from waypost._client.rng import random
-from waypost._protocol.key_names import full_key
+from waypost._os.rng import random
+from waypost._protocol.access.key_names import full_key
 from waypost._server.api.consul.catalog_view import listed_tags
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.request import ClientGone, Request

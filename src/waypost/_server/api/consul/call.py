@@ -10,11 +10,11 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from waypost._protocol.commands import CheckCommand, Command, Sweep
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.key_names import full_key
 from waypost._protocol.health_checks import NodeName
-from waypost._protocol.ip import is_loopback
-from waypost._protocol.key_names import full_key
-from waypost._protocol.wire import Resolve
+from waypost._protocol.native.commands import CheckCommand, Command, Sweep
+from waypost._protocol.native.wire import Resolve
 from waypost._server.api.consul.blocking_queries import DigestTable, Topic
 from waypost._server.api.consul.bodies import decode
 from waypost._server.api.consul.catalog_view import CatalogView

@@ -13,7 +13,8 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import NodeEntry, validate_node
+from waypost._protocol.native.commands import (
     Command,
     Deregister,
     DropCheck,
@@ -21,7 +22,6 @@ from waypost._protocol.commands import (
     PutNode,
     Register,
 )
-from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._server.api.consul.agent import displaced, instance_id, put_check
 from waypost._server.api.consul.bodies import (
     CheckForm,

@@ -21,13 +21,13 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
+from waypost._net.host_port import split_host_port
+from waypost._net.name_caches import name_cache
 from waypost._protocol.facts import added_tags, equivalent_weight, to_consul, whole_weight
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
-from waypost._protocol.host_port import split_host_port
 from waypost._protocol.json_views import reason_of
-from waypost._protocol.name_caches import name_cache
-from waypost._protocol.offers import Offers
 from waypost._protocol.overrides import WHY_OPERATOR, is_maintenance
+from waypost._protocol.routing.offers import Offers
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.filters import has_pairs
 from waypost._server.api.consul.names import (

@@ -11,8 +11,8 @@ import uuid
 
 import msgspec
 
-from waypost._protocol.commands import FireEvent
-from waypost._protocol.key_names import short_key
+from waypost._protocol.access.key_names import short_key
+from waypost._protocol.native.commands import FireEvent
 from waypost._server.api.consul.blocking_queries import EventsTopic
 from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.http_server.app import Response

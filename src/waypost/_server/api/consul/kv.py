@@ -11,8 +11,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from waypost._protocol.commands import DropKey, PutKey
-from waypost._protocol.key_names import short_key
+from waypost._protocol.access.key_names import short_key
+from waypost._protocol.native.commands import DropKey, PutKey
 from waypost._server.api.consul.blocking_queries import KeyTopic, PrefixTopic
 from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.errors import ConsulError

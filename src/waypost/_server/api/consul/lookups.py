@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.facts import default_weight
-from waypost._protocol.offers import Candidate, Offer, candidate_of
+from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
 from waypost._server.api.consul.call import Call, encode_json
 from waypost._server.api.consul.catalog_view import CatalogView, Render, is_passing
 from waypost._server.api.consul.filters import Datum, Test

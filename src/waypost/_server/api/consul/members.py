@@ -1,6 +1,6 @@
 """Handlers for ``/v1/agent/leave`` and ``/v1/agent/force-leave``."""
 
-from waypost._protocol.agent_wire import AgentReport
+from waypost._protocol.native.agent_wire import AgentReport
 from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.responses import BufferedResponse

@@ -19,7 +19,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from waypost._protocol.name_caches import name_cache
+from waypost._net.name_caches import name_cache
 from waypost._server.registry.namespaces import service_in, short_name
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid

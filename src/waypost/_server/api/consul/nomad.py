@@ -22,9 +22,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._protocol.access.identities import Grants, Identity, covers
+from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import Grants, Identity, covers
-from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.api.consul.catalog_view import may_change
 from waypost._server.api.consul.names import qualified_id, service_id_of, shown_name
 from waypost._server.catalog.permissions import denied

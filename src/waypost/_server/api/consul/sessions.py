@@ -8,10 +8,10 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._protocol.commands import OpenLockSession
+from waypost._protocol.access.key_names import short_key
 from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._protocol.health_checks import ALIVE, agent_session
-from waypost._protocol.key_names import short_key
+from waypost._protocol.native.commands import OpenLockSession
 from waypost._server.api.consul.agent import Agent
 from waypost._server.api.consul.blocking_queries import LockSessionsTopic
 from waypost._server.api.consul.bodies import decode, read_ns

@@ -17,7 +17,15 @@ from typing import Any, Final, Literal, assert_never
 
 import msgspec
 
-from waypost._protocol.commands import (
+from waypost._protocol.access.key_names import full_key, short_key
+from waypost._protocol.health_checks import (
+    NodeEntry,
+    validate_check,
+    validate_check_id,
+    validate_node,
+    validate_node_name,
+)
+from waypost._protocol.native.commands import (
     CheckKey,
     DropKey,
     KeyOperation,
@@ -27,15 +35,7 @@ from waypost._protocol.commands import (
     PutKey,
     ReadKey,
 )
-from waypost._protocol.commands import Operation as Part
-from waypost._protocol.health_checks import (
-    NodeEntry,
-    validate_check,
-    validate_check_id,
-    validate_node,
-    validate_node_name,
-)
-from waypost._protocol.key_names import full_key, short_key
+from waypost._protocol.native.commands import Operation as Part
 from waypost._server.api.consul.blocking_queries import CONSTANT
 from waypost._server.api.consul.bodies import (
     UINT64_MAX,

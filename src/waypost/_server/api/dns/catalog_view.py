@@ -7,8 +7,8 @@ also find nothing for a moment after the first one, which starts building their 
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from waypost._protocol.host_port import split_host_port
-from waypost._protocol.routing import RoutingRule
+from waypost._net.host_port import split_host_port
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.dns.names import read_host
 from waypost._server.catalog.rows import Row, pack
 from waypost._server.registry.namespaces import DnsScope

@@ -20,8 +20,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.name_caches import name_cache
-from waypost._protocol.service_hosts import DOMAINS, Candidate, parse_service_host
+from waypost._net.name_caches import name_cache
+from waypost._protocol.calls.service_hosts import DOMAINS, Candidate, parse_service_host
 from waypost._server.api.dns.message import LABEL_BYTES_MAX, NAME_BYTES_MAX, Labels, write_name
 from waypost._server.api.dns.settings import DATACENTER
 from waypost._server.registry.reads.own_service import OWN_SERVICE

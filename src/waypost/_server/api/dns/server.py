@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.rng import random
-from waypost._log_limit import LogLimit
-from waypost._protocol.agent_wire import AgentQuery, AgentReply
-from waypost._protocol.credentials import DNS, AuthMode
+from waypost._os.log_limit import LogLimit
+from waypost._os.rng import random
+from waypost._protocol.access.credentials import DNS, AuthMode
+from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._server.api.dns.answer_copy import AnswerCopy
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.api.dns.connection import DnsConnection

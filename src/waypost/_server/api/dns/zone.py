@@ -17,9 +17,9 @@ from typing import Final, Protocol
 
 import msgspec
 
-from waypost._protocol.offers import Offer, candidate_of
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.service_hosts import Candidate
+from waypost._protocol.calls.service_hosts import Candidate
+from waypost._protocol.routing.offers import Offer, candidate_of
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.dns import message
 from waypost._server.api.dns.message import (
     ANY,

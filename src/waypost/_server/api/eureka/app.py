@@ -21,9 +21,9 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from waypost._protocol.commands import Deregister, OperatorValues, SetHealth
+from waypost._protocol.native.commands import Deregister, OperatorValues, SetHealth
+from waypost._protocol.native.wire import Resolve
 from waypost._protocol.overrides import is_maintenance
-from waypost._protocol.wire import Resolve
 from waypost._server.api.eureka.catalog_view import (
     GZIP,
     CatalogView,

@@ -30,8 +30,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.commands import Deregister
-from waypost._protocol.offers import Candidate, Offers, candidate_of
+from waypost._protocol.native.commands import Deregister
+from waypost._protocol.routing.offers import Candidate, Offers, candidate_of
 from waypost._server.api.eureka.vip_addresses import (
     addresses_of,
     full_address,

@@ -22,7 +22,7 @@ from functools import partial
 from time import monotonic, perf_counter
 from typing import Final, cast
 
-from waypost._net.request_parser import MalformedRequest, ProxyRequest
+from waypost._net.http.request_parser import MalformedRequest, ProxyRequest
 from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.open_connections import FULL, HttpConnections
 from waypost._server.api.http_server.request import (

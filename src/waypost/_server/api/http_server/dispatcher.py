@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.credentials import AuthMode
-from waypost._protocol.identities import Grants
+from waypost._protocol.access.credentials import AuthMode
+from waypost._protocol.access.identities import Grants
 from waypost._server.api.http_server.app import AtOnce, HttpApi
 from waypost._server.api.http_server.browsers import CONSOLE_HEADER, refusal_page
 from waypost._server.api.http_server.hosts import Hosts

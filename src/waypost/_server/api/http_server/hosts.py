@@ -21,8 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from waypost._client.own_host import routed_address
-from waypost._protocol.ip import is_loopback, read_address
+from waypost._client.provider.own_host import routed_address
+from waypost._net.ip import is_loopback, read_address
 from waypost._server.api.http_server.errors import UnknownHost
 
 log = logging.getLogger("waypost.api.http")

@@ -10,8 +10,8 @@ import os
 from pathlib import Path
 from typing import Final, cast
 
-from waypost._protocol.connection_string import connection_text
-from waypost._protocol.host_port import join_host_port, split_host_port
+from waypost._net.host_port import join_host_port, split_host_port
+from waypost._protocol.access.connection_string import connection_text
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.pki.operator_token import operator_token

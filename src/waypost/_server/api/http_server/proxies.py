@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.ip import read_address
+from waypost._net.ip import read_address
 from waypost._server.api.http_server.request import Request
 
 _PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "via")

@@ -6,7 +6,7 @@ Trailers are discarded, as RFC 9110, section 6.5.1, allows.
 from typing import Final, Protocol
 from urllib.parse import unquote_to_bytes
 
-from waypost._net.request_parser import BaseRequestParser, ProxyRequest
+from waypost._net.http.request_parser import BaseRequestParser, ProxyRequest
 from waypost._server.api.http_server.request import RequestHead
 
 _PERCENT: Final = ord("%")

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from typing import Final, TypeVar, cast
 from urllib.parse import parse_qsl
 
-from waypost._protocol.call_target import PROBE_HEADER
+from waypost._protocol.calls.call_target import PROBE_HEADER
 from waypost._protocol.durations import parse_duration
 from waypost._server.api.http_server.errors import (
     BodyTooLarge,

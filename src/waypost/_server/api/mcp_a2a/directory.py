@@ -18,7 +18,7 @@ from typing import Final
 from waypost._protocol.health_checks import protocol_of
 from waypost._protocol.mcp_a2a.descriptions import DescriptionKind, read_description
 from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
-from waypost._protocol.offers import serving
+from waypost._protocol.routing.offers import serving
 from waypost._server.api.mcp_a2a.listings import ListedReplica, Listing, ListingKey, descriptions_of
 from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack

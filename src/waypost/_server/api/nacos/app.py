@@ -11,10 +11,10 @@ from typing import Final, Self
 
 import msgspec
 
-from waypost._protocol.commands import OperatorValues, OverrideField
+from waypost._net.host_port import join_host_port
+from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.facts import without_additions
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.identities import sha256_of
+from waypost._protocol.native.commands import OperatorValues, OverrideField
 from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
 from waypost._server.api.http_server.errors import (
     STATUSES,

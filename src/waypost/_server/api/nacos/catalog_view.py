@@ -16,10 +16,10 @@ from weakref import WeakValueDictionary
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol import wire
 from waypost._protocol.facts import default_weight, equivalent_weight
-from waypost._protocol.offers import Candidate, Offer, candidate_of
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native import wire
+from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.api.nacos.registrations import owner_of

@@ -11,8 +11,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from waypost._protocol.key_names import full_key
-from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
+from waypost._protocol.access.key_names import full_key
+from waypost._protocol.native.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._server.api.http_server.app import compacted, response_of
 from waypost._server.api.http_server.disconnects import run_until_disconnect
 from waypost._server.api.http_server.responses import BufferedResponse

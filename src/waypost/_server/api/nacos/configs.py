@@ -8,7 +8,7 @@ from hashlib import md5
 from typing import Final
 from urllib.parse import unquote
 
-from waypost._protocol.commands import DropKey, PutKey
+from waypost._protocol.native.commands import DropKey, PutKey
 from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.api.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
 from waypost._server.catalog.tables.keys import Pair

@@ -20,8 +20,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Final
 
-from waypost._protocol.commands import Attach, Deregister, Detach, Outcome, encode_part
-from waypost._protocol.credentials import ANYONE
+from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.native.commands import Attach, Deregister, Detach, Outcome, encode_part
 from waypost._server.api.nacos import configs, payloads
 from waypost._server.api.nacos.catalog_view import CatalogView, HostList, page_of
 from waypost._server.api.nacos.grpc_connection import CALLS_MAX, GrpcConnection, Stages

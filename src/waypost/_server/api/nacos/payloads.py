@@ -12,8 +12,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._net.name_caches import name_cache
 from waypost._protocol.field_limits import validate_json_size
-from waypost._protocol.name_caches import name_cache
 from waypost._server.api.http_server.errors import code_of
 from waypost._server.api.nacos.namespaces import namespace_for
 from waypost._server.catalog.permissions import NEEDS_TOKEN

@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import Command, Deregister, Register, SetHealth
+from waypost._net.host_port import join_host_port
 from waypost._protocol.health_checks import Check
-from waypost._protocol.host_port import join_host_port
+from waypost._protocol.native.commands import Command, Deregister, Register, SetHealth
 from waypost._server.catalog.leases import has_silent_session
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.services import ServiceEntry, key_of

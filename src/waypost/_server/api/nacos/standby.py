@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import Register
+from waypost._protocol.native.commands import Register
 from waypost._server.api.nacos.registrations import BATCH_MAX
 from waypost._server.catalog.rows import Records
 from waypost._server.interop.nacos.names import NacosName, name_of

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 from typing import Final
 
-from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
+from waypost._protocol.native.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._server.api.nacos.catalog_view import CatalogView, HostList, push_ids
 from waypost._server.api.nacos.configs import key_of
 from waypost._server.api.nacos.grpc_connection import GrpcConnection

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Protocol
 
-from waypost._protocol.agent_wire import AgentQuery, AgentReply
+from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.namespaces import DnsScope
 

@@ -5,7 +5,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import (
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.health_checks import Check, validate_checks
+from waypost._protocol.native.commands import (
     CheckCommand,
     ClientCommand,
     Deregister,
@@ -22,8 +24,6 @@ from waypost._protocol.commands import (
     SetRouting,
     cost_of,
 )
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import Check, validate_checks
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.overrides import validate_override

@@ -12,9 +12,9 @@ from typing import cast
 
 import msgspec
 
-from waypost._protocol import agent_wire, wire
-from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._protocol.health_checks import NodeEntry, validate_node
+from waypost._protocol.native import agent_wire, wire
+from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.framed_connection import SILENT_MS, FramedConnection
 from waypost._server.api.native.handler import RequestHandler

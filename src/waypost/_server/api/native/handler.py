@@ -19,18 +19,25 @@ import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from waypost._protocol import admin_wire, agent_wire, provider_wire, wire
-from waypost._protocol.attempts import ATTEMPT_REPORT_BYTES_MAX, decode_attempt_report
-from waypost._protocol.certificates import client_certificate, requested_key
-from waypost._protocol.commands import Command, Deregister, Detach, Origin, Outcome, encode_part
-from waypost._protocol.configuration import decode_configuration_request
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.certificates import client_certificate, requested_key
+from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check, validate_node_name
-from waypost._protocol.identities import sha256_of
-from waypost._protocol.ip import is_loopback
-from waypost._protocol.readiness import decode_ready
-from waypost._protocol.rollouts import decode_rollout
-from waypost._protocol.traffic import REPORT_BYTES_MAX, decode_report
+from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
+from waypost._protocol.native.commands import (
+    Command,
+    Deregister,
+    Detach,
+    Origin,
+    Outcome,
+    encode_part,
+)
+from waypost._protocol.native.configuration import decode_configuration_request
+from waypost._protocol.reports.attempts import ATTEMPT_REPORT_BYTES_MAX, decode_attempt_report
+from waypost._protocol.reports.traffic import REPORT_BYTES_MAX, decode_report
+from waypost._protocol.routing.readiness import decode_ready
+from waypost._protocol.routing.rollouts import decode_rollout
 from waypost._server.api.native.agent_apis import AgentApis
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.commands import prepare_commands

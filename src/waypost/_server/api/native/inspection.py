@@ -5,9 +5,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol import provider_wire, wire
+from waypost._protocol.access.identities import Grants, Whoami
 from waypost._protocol.health_checks import SEVERITIES, CheckState
-from waypost._protocol.identities import Grants, Whoami
+from waypost._protocol.native import provider_wire, wire
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.registry.auth.principals import PRINCIPAL

@@ -2,8 +2,8 @@
 
 from functools import partial
 
-from waypost._protocol import provider_wire, wire
-from waypost._protocol.commands import Attach, Command, Detach, Outcome, encode_part
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import Attach, Command, Detach, Outcome, encode_part
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.catalog.permissions import session_of
 from waypost._server.features.container import Features

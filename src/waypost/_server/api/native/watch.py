@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol import wire
-from waypost._protocol.call_settings import NO_CALL_SETTINGS
-from waypost._protocol.identities import Grants
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.traffic import CONSUMER_CHARS_MAX
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
+from waypost._protocol.native import wire
+from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.catalog.permissions import (

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.wire import Resolve
+from waypost._protocol.native.wire import Resolve
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request

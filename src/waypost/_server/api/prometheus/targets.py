@@ -14,8 +14,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.destinations import destination_of
-from waypost._protocol.host_port import join_host_port
+from waypost._net.host_port import join_host_port
+from waypost._protocol.calls.destinations import destination_of
 from waypost._protocol.schemes import scheme_of
 from waypost._server.registry.namespaces import short_name
 from waypost.model import Instance, Record

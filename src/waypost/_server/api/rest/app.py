@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.json_views import instance_view
-from waypost._protocol.queries import select
+from waypost._protocol.routing.queries import select
 from waypost._server.api.http_server.app import AtOnce, HttpApi, Response
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request

@@ -11,14 +11,14 @@ from typing import Annotated, Any, Final, get_args
 
 import msgspec
 
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, PutKey
-from waypost._protocol.diagnostics import Failure, ServiceDetails
-from waypost._protocol.identities import grants_text
+from waypost._protocol.access.identities import grants_text
+from waypost._protocol.access.key_names import full_key, short_key
 from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.key_names import full_key, short_key
+from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._protocol.native.commands import DropKey, OperatorValues, OverrideField, PutKey
+from waypost._protocol.native.diagnostics import Failure, ServiceDetails
+from waypost._protocol.native.wire import AUDIT, Inspect
 from waypost._protocol.timestamps import parse_time
-from waypost._protocol.wire import AUDIT, Inspect
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request

@@ -11,9 +11,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from waypost._protocol.credentials import ANYONE
-from waypost._protocol.identities import sha256_of
-from waypost._protocol.ip import is_loopback
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.access.identities import sha256_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.browsers import CONSOLE_HEADER
 from waypost._server.api.http_server.request import Request

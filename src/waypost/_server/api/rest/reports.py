@@ -1,6 +1,6 @@
 """The handler for the traffic reports of gateways and of programs in other languages."""
 
-from waypost._protocol.attempts import AttemptReport
+from waypost._protocol.reports.attempts import AttemptReport
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import json_response

@@ -4,9 +4,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from waypost._protocol.readiness import ReadyRequest
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutRequest, omitted_fields
+from waypost._protocol.routing.readiness import ReadyRequest
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rollouts import RolloutRequest, omitted_fields
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.requests import read_body
 from waypost._server.api.rest.bodies import Text

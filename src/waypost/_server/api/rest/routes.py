@@ -6,14 +6,14 @@ cannot disagree.
 
 from typing import Final
 
-from waypost._protocol.attempts import AttemptReport, ReportReceipt
-from waypost._protocol.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
+from waypost._protocol.native.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
+from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.overrides import OverrideList
-from waypost._protocol.readiness import READY_PREFIX, ReadyStatus
-from waypost._protocol.rollouts import RolloutList, RolloutStatus
-from waypost._protocol.routing import Split, SplitList
-from waypost._protocol.wire import NodeStatus
+from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt
+from waypost._protocol.routing.readiness import READY_PREFIX, ReadyStatus
+from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus
+from waypost._protocol.routing.rules import Split, SplitList
 from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import handlers, login, reports, rollouts, splits, traefik
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from waypost._protocol.routing import split_of
+from waypost._protocol.routing.rules import split_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call

@@ -19,13 +19,13 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.baggage import BAGGAGE_HEADER
-from waypost._protocol.destinations import destination_of
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.lane_patterns import pattern_of
-from waypost._protocol.routing import RoutingRule
+from waypost._net.host_port import join_host_port
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER
+from waypost._protocol.calls.destinations import destination_of
+from waypost._protocol.calls.lane_patterns import pattern_of
+from waypost._protocol.native.wire import Resolve
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.schemes import scheme_of
-from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.rest.call import Call
 from waypost._server.catalog.rows import Row, unpack

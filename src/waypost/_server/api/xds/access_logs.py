@@ -20,8 +20,8 @@ from typing import Any, Final, TypeVar
 
 import grpc
 
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.statuses import (
+from waypost._net.host_port import join_host_port
+from waypost._protocol.reports.statuses import (
     CANCELED,
     CONNECT,
     FAILURES,
@@ -30,8 +30,8 @@ from waypost._protocol.statuses import (
     UNKNOWN,
     status_of_http,
 )
-from waypost._protocol.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
-from waypost._protocol.traffic import PATIENCE_S, STREAM_S, TrafficReport
+from waypost._protocol.reports.tally import FAILED, OVERDUE, RETRACTED, bucket_for, is_early
+from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.api.xds.names import MARKED_SUFFIX, ROUTE_PREFIX
 from waypost._server.api.xds.report_reader import (
     CHARS_PER_ENTRY,

@@ -6,7 +6,7 @@ A client consumes the services whose endpoints it requests and may see.
 from collections.abc import Callable
 from typing import Any, Final
 
-from waypost._protocol.traffic import CONSUMER_CHARS_MAX
+from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._server.api.xds.stream import Receipt, XdsStream
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.needs import RESOLVE

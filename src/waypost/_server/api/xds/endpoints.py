@@ -23,10 +23,10 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.destinations import destination_of
-from waypost._protocol.name_caches import name_cache
-from waypost._protocol.offers import Candidate, candidate_of
-from waypost._protocol.routing import RoutingRule
+from waypost._net.name_caches import name_cache
+from waypost._protocol.calls.destinations import destination_of
+from waypost._protocol.routing.offers import Candidate, candidate_of
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.schemes import declares_tls
 from waypost._server.api.xds.names import sub_zone_of
 from waypost._server.registry.reads.offers import offers_for

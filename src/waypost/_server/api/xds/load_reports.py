@@ -11,7 +11,7 @@ See "LRS" in gRFC A27, and Envoy's ``lrs.proto`` and ``load_report.proto``.
 from collections.abc import Iterator
 from typing import Any, Final
 
-from waypost._protocol.statuses import UNKNOWN
+from waypost._protocol.reports.statuses import UNKNOWN
 from waypost._server.api.xds.names import version_in
 from waypost._server.api.xds.report_reader import CHARS_PER_ENTRY, STEP_COST, ReportReader
 from waypost._server.api.xds.schema import duration, encode, parse

@@ -13,7 +13,7 @@ See gRFC A32 (limits), A42 (ring hash) and A50 (outliers), and Envoy's v3 API.
 from typing import Final
 
 from waypost._balance.outliers import EJECTED_NS, EJECTED_NS_MAX
-from waypost._protocol.call_settings import CallSettings, PolicyName
+from waypost._protocol.calls.call_settings import CallSettings, PolicyName
 from waypost._server.api.xds.names import HTTP1, Variant
 from waypost._server.api.xds.route_policy import grpc_hash_policy
 from waypost._server.api.xds.schema import Message, class_of, duration, pack

@@ -4,8 +4,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Final
 
-from waypost._protocol.tally import Tally
-from waypost._protocol.traffic import TrafficReport, TrafficSource
+from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.traffic import TrafficReport, TrafficSource
 from waypost._server.api.xds.messages import client_of, namespace_in
 from waypost._server.api.xds.names import catalog_name_of, full_resource
 from waypost._server.features.traffic.addresses import ServiceAddresses

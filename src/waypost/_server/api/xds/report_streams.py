@@ -24,7 +24,7 @@ from typing import Final, cast
 
 import grpc.aio
 
-from waypost._protocol.traffic import CONSUMER_CHARS_MAX, REPORT_BYTES_MAX
+from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX, REPORT_BYTES_MAX
 from waypost._server.api.xds.access_logs import AccessLogs
 from waypost._server.api.xds.load_reports import LoadReports
 from waypost._server.api.xds.report_reader import ReportReader

@@ -25,11 +25,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol import lane_patterns
-from waypost._protocol.baggage import BAGGAGE_HEADER
-from waypost._protocol.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.name_caches import name_cache
-from waypost._protocol.routing import RoutingRule
+from waypost._net.name_caches import name_cache
+from waypost._protocol.calls import lane_patterns
+from waypost._protocol.calls.baggage import BAGGAGE_HEADER
+from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.xds import policy
 from waypost._server.api.xds.endpoints import (
     Locality,

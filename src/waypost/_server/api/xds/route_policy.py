@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from waypost._protocol.call_settings import CALLER_KEY, DEFAULT_MAX_ATTEMPTS, CallSettings
-from waypost._protocol.http_methods import IDEMPOTENT_METHODS
+from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_MAX_ATTEMPTS, CallSettings
+from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._server.api.xds.names import GRPC, HTTP1, HTTP2, Variant
 from waypost._server.api.xds.schema import Message, duration, pack
 

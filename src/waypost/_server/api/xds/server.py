@@ -17,10 +17,10 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
-from waypost._protocol.credentials import AuthMode
-from waypost._protocol.host_port import join_host_port, split_host_port
-from waypost._protocol.ip import is_loopback
-from waypost._protocol.wire import Resolve
+from waypost._net.host_port import join_host_port, split_host_port
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.credentials import AuthMode
+from waypost._protocol.native.wire import Resolve
 from waypost._server.api.http_server.errors import ERROR_HEADER, code_of
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token

@@ -16,7 +16,7 @@ import grpc
 import grpc.aio
 import msgspec
 
-from waypost._protocol.frames import HANDSHAKE_BYTES_MAX
+from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.features.checks.agent_sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker

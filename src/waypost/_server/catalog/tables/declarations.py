@@ -2,8 +2,13 @@
 
 from typing import Final
 
-from waypost._protocol.declarations import DeclaredNamespace, DeclaredService, EntryKey, EntrySource
-from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.native.declarations import (
+    DeclaredNamespace,
+    DeclaredService,
+    EntryKey,
+    EntrySource,
+)
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost.model import ServiceName, namespace_of
 
 _UNDECLARED: Final = DeclaredService()

@@ -6,7 +6,9 @@ from itertools import chain
 from operator import attrgetter
 from typing import Final
 
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import OPERATOR, Identity
+from waypost._protocol.access.trust_rules import TrustRule, rule_name_of
+from waypost._protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
     AddCredential,
@@ -30,8 +32,6 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
-from waypost._protocol.identities import OPERATOR, Identity
-from waypost._protocol.trust_rules import TrustRule, rule_name_of
 from waypost.errors import Denied
 from waypost.model import Revision
 

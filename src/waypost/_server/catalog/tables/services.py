@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, ValuesView
 from typing import Any
 
-from waypost._protocol.commands import Refused
+from waypost._protocol.native.commands import Refused
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.overlay import overlay

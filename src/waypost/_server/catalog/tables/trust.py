@@ -5,7 +5,7 @@ from typing import Protocol
 
 import msgspec
 
-from waypost._protocol.commands import AdmitNode, Refused
+from waypost._protocol.native.commands import AdmitNode, Refused
 from waypost.errors import Invalid, Rejected
 
 

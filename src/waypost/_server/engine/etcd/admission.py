@@ -5,8 +5,8 @@ to join, so it checks itself.
 """
 
 from waypost._consensus.core.epoch import Epoch
-from waypost._protocol.host_port import split_host_port
-from waypost._protocol.ip import is_loopback
+from waypost._net.host_port import split_host_port
+from waypost._net.ip import is_loopback
 from waypost._server.engine.etcd.layout import NO_MEMBER, Init, LiveNode
 from waypost._server.registry.node import Node
 from waypost.errors import Invalid

@@ -9,7 +9,7 @@ import asyncio
 from typing import Final
 
 from waypost._consensus.core.external import ExternalCore
-from waypost._protocol.commands import Command, encode_batch, encode_part
+from waypost._protocol.native.commands import Command, encode_batch, encode_part
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.node_leases import Guard, NodeLeases

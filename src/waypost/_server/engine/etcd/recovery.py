@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from waypost._consensus.core.entry import KIND_BATCH
 from waypost._consensus.core.epoch import Epoch
-from waypost._protocol.commands import decode_batch
+from waypost._protocol.native.commands import decode_batch
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.failed_entry import FailedEntry, describe_loss
 from waypost._server.catalog.snapshot_format import dump, load

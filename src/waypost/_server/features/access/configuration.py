@@ -10,15 +10,16 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import Apply, Refused
-from waypost._protocol.configuration import (
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.commands import Apply, Refused
+from waypost._protocol.native.configuration import (
     ConfigurationRequest,
     ConfigurationResult,
     validate_entry,
     validate_header,
 )
-from waypost._protocol.credentials import WITHOUT_TOKEN
-from waypost._protocol.declarations import (
+from waypost._protocol.native.declarations import (
     WEBHOOKS,
     DeclaredService,
     Entry,
@@ -26,8 +27,7 @@ from waypost._protocol.declarations import (
     EntryKey,
     key_text,
 )
-from waypost._protocol.identities import Grants
-from waypost._protocol.rollouts import HOW_TO_REPORT
+from waypost._protocol.routing.rollouts import HOW_TO_REPORT
 from waypost._server.catalog.declarations import (
     Applicant,
     applicant_of,

@@ -14,8 +14,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.commands import LogOut
-from waypost._protocol.credentials import AuthMode
+from waypost._protocol.access.credentials import AuthMode
+from waypost._protocol.native.commands import LogOut
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import Revision

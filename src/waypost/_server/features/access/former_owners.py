@@ -12,8 +12,8 @@ import re
 from itertools import islice
 from typing import Final
 
-from waypost._protocol.commands import PutCheck
 from waypost._protocol.health_checks import NodeName
+from waypost._protocol.native.commands import PutCheck
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.node import Node
 from waypost.model import InstanceKey, Revision

@@ -7,8 +7,22 @@ admin is created.
 from collections.abc import Iterator
 from typing import Final
 
-from waypost._protocol.admin_wire import AccessRequest, AccessState, Ended, IdentityView
-from waypost._protocol.commands import (
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
+from waypost._protocol.access.identities import (
+    IMPLIED,
+    Grants,
+    Identity,
+    validate_identity,
+    validate_identity_name,
+)
+from waypost._protocol.access.trust_rules import (
+    TrustRule,
+    oldest_first,
+    rule_name_of,
+    validate_trust_rule,
+)
+from waypost._protocol.native.admin_wire import AccessRequest, AccessState, Ended, IdentityView
+from waypost._protocol.native.commands import (
     AddCredential,
     Command,
     DropTrustRule,
@@ -23,15 +37,6 @@ from waypost._protocol.commands import (
     Secure,
     SetAccess,
 )
-from waypost._protocol.credentials import WITHOUT_TOKEN
-from waypost._protocol.identities import (
-    IMPLIED,
-    Grants,
-    Identity,
-    validate_identity,
-    validate_identity_name,
-)
-from waypost._protocol.trust_rules import TrustRule, oldest_first, rule_name_of, validate_trust_rule
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.in_use import InUseCheck
 from waypost._server.features.access.trusted_issuers import TrustedIssuers

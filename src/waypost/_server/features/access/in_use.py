@@ -17,13 +17,20 @@ from typing import Final
 import msgspec
 from msgspec.structs import astuple
 
-from waypost._protocol.commands import Apply, CloseLockSession, Command, DropKey, ReadKey, Refused
-from waypost._protocol.credentials import ANYONE, DNS, WITHOUT_TOKEN
-from waypost._protocol.declarations import EntryChange
-from waypost._protocol.identities import IMPLIED, OPERATOR, Grants, Identity, may_register
-from waypost._protocol.key_names import quoted_key
-from waypost._protocol.trust_rules import rule_name_of
-from waypost._protocol.wire import encode
+from waypost._protocol.access.credentials import ANYONE, DNS, WITHOUT_TOKEN
+from waypost._protocol.access.identities import IMPLIED, OPERATOR, Grants, Identity, may_register
+from waypost._protocol.access.key_names import quoted_key
+from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._protocol.native.commands import (
+    Apply,
+    CloseLockSession,
+    Command,
+    DropKey,
+    ReadKey,
+    Refused,
+)
+from waypost._protocol.native.declarations import EntryChange
+from waypost._protocol.native.wire import encode
 from waypost._server.catalog.apply import COMMANDS
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.permissions import may, may_request, session_of

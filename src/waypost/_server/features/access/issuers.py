@@ -17,7 +17,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from waypost._protocol.trust_rules import TrustRule, claimed_issuer
+from waypost._protocol.access.trust_rules import TrustRule, claimed_issuer
 from waypost._server.features.access.key_documents import FETCH_S, read_key_set
 from waypost._server.features.access.refusal_reasons import InvalidClaim, quoted
 from waypost._server.features.access.signature_checks import InTurn, at_once

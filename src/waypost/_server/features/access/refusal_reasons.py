@@ -10,9 +10,9 @@ from itertools import takewhile
 from operator import eq
 from typing import Final, NamedTuple, cast
 
-from waypost._log_limit import LogLimit
-from waypost._protocol.claims import NAME, Claims
-from waypost._protocol.trust_rules import TrustRule
+from waypost._os.log_limit import LogLimit
+from waypost._protocol.access.claims import NAME, Claims
+from waypost._protocol.access.trust_rules import TrustRule
 from waypost._server.tenants import describe
 from waypost.errors import Unauthenticated, shortened
 

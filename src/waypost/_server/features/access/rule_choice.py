@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
-from waypost._protocol.trust_rules import Match, TrustRule
+from waypost._protocol.access.trust_rules import Match, TrustRule
 
 Candidate = tuple[TrustRule, Match]
 

@@ -12,7 +12,7 @@ import asyncio
 import logging
 from typing import Final
 
-from waypost._protocol.commands import SetAccess
+from waypost._protocol.native.commands import SetAccess
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid, Unavailable
 

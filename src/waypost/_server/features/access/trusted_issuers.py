@@ -11,16 +11,16 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from waypost._protocol.claims import select_claims
-from waypost._protocol.credentials import validate_jwt_size
-from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.trust_rules import (
+from waypost._protocol.access.claims import select_claims
+from waypost._protocol.access.credentials import validate_jwt_size
+from waypost._protocol.access.trust_rules import (
     Match,
     TrustRule,
     claimed_issuer,
     match_claims,
     oldest_first,
 )
+from waypost._protocol.problems import NodeProblem, Severity
 from waypost._server.features.access.refusal_reasons import (
     InvalidClaim,
     NearMiss,

@@ -20,13 +20,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from waypost._protocol.claims import Claims
-from waypost._protocol.commands import EndLogin, LogIn
-from waypost._protocol.credentials import RENEWAL_GRACE_MS, SECRET_BYTES
-from waypost._protocol.identities import Credential, sha256_of, token_of
+from waypost._protocol.access.claims import Claims
+from waypost._protocol.access.credentials import RENEWAL_GRACE_MS, SECRET_BYTES
+from waypost._protocol.access.identities import Credential, sha256_of, token_of
+from waypost._protocol.access.trust_rules import TrustRule, grants_for, rule_name_of
+from waypost._protocol.native.commands import EndLogin, LogIn
+from waypost._protocol.native.wire import LoginToken, encode
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.trust_rules import TrustRule, grants_for, rule_name_of
-from waypost._protocol.wire import LoginToken, encode
 from waypost._server.catalog.identities import identity_shortage, login_shortage, token_shortage
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.connections import ClientInfo

@@ -16,20 +16,6 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol import agent_wire, wire
-from waypost._protocol.change_counters import COUNTERS, EPOCH_BYTES, counter_of
-from waypost._protocol.commands import (
-    AddCredential,
-    Apply,
-    Command,
-    DropTrustRule,
-    PutIdentity,
-    PutTrustRule,
-    ReportCheck,
-    RevokeIdentity,
-    SetAccess,
-    encode_part,
-)
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import (
     ALIVE,
@@ -43,7 +29,21 @@ from waypost._protocol.health_checks import (
     is_live_agent,
     validate_node,
 )
-from waypost._protocol.provider_wire import Outcomes
+from waypost._protocol.native import agent_wire, wire
+from waypost._protocol.native.change_counters import COUNTERS, EPOCH_BYTES, counter_of
+from waypost._protocol.native.commands import (
+    AddCredential,
+    Apply,
+    Command,
+    DropTrustRule,
+    PutIdentity,
+    PutTrustRule,
+    ReportCheck,
+    RevokeIdentity,
+    SetAccess,
+    encode_part,
+)
+from waypost._protocol.native.provider_wire import Outcomes
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.machines import ALIVE_OUTPUT, Machines
 from waypost._server.features.checks.operations import CheckOperations

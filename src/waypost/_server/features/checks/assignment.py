@@ -24,6 +24,8 @@ from urllib.parse import urlsplit
 
 from msgspec import structs
 
+from waypost._net.host_port import join_host_port
+from waypost._net.ip import is_loopback, read_address
 from waypost._protocol.health_checks import (
     DIALLED_KINDS,
     Check,
@@ -32,8 +34,6 @@ from waypost._protocol.health_checks import (
     agent_of,
     agent_session,
 )
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.ip import is_loopback, read_address
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.checks.probe import where
 from waypost._server.transport.allowed_addresses import ANYWHERE

@@ -10,8 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from waypost._protocol.commands import Sweep
 from waypost._protocol.health_checks import is_agent_session
+from waypost._protocol.native.commands import Sweep
 from waypost._server.catalog.leases import has_silent_session
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.silent_ports import PORTS_PER_S

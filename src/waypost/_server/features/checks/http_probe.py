@@ -16,7 +16,7 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoi
 import httptools
 from msgspec import structs
 
-from waypost._protocol.call_target import PROBE_HEADER
+from waypost._protocol.calls.call_target import PROBE_HEADER
 from waypost._protocol.health_checks import Check, CheckStatus, protocol_of, validate_check
 from waypost._server.features.checks.mcp_a2a_probe import judge
 from waypost._server.features.checks.probe_result import ProbeResult

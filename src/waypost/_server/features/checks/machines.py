@@ -27,8 +27,6 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._protocol import agent_wire, wire
-from waypost._protocol.commands import Command, PutCheck, PutNode, RemoveMachine
 from waypost._protocol.health_checks import (
     ALIVE,
     SESSION_TTL_MS,
@@ -40,6 +38,8 @@ from waypost._protocol.health_checks import (
     is_live_agent,
     validate_node_name,
 )
+from waypost._protocol.native import agent_wire, wire
+from waypost._protocol.native.commands import Command, PutCheck, PutNode, RemoveMachine
 from waypost._server.registry.auth.principals import is_allowed, require_request
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap

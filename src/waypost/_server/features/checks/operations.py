@@ -10,14 +10,6 @@ from typing import Literal
 
 from msgspec import structs
 
-from waypost._protocol.commands import (
-    CheckCommand,
-    DropCheck,
-    DropNode,
-    PutCheck,
-    PutNode,
-    ReportCheck,
-)
 from waypost._protocol.health_checks import (
     ALIVE,
     DIALLED_KINDS,
@@ -31,6 +23,14 @@ from waypost._protocol.health_checks import (
     validate_check_owner,
     validate_node,
     validate_node_name,
+)
+from waypost._protocol.native.commands import (
+    CheckCommand,
+    DropCheck,
+    DropNode,
+    PutCheck,
+    PutNode,
+    ReportCheck,
 )
 from waypost._server.catalog.checks import confirmed_by
 from waypost._server.features.checks.runner import CheckRunner

@@ -14,10 +14,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from waypost._client.host_names import address_family
+from waypost._net.host_names import address_family
+from waypost._net.host_port import join_host_port, split_host_port
+from waypost._net.os_errors import failure_reason
 from waypost._protocol.health_checks import Check
-from waypost._protocol.host_port import join_host_port, split_host_port
-from waypost._protocol.os_errors import failure_reason
 from waypost._server.features.checks import grpc_probe, http_probe
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.script_probe import Scripts

@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from waypost._protocol.host_port import join_host_port
-from waypost._protocol.os_errors import failure_reason
-from waypost._protocol.provider_wire import Verified
+from waypost._net.host_port import join_host_port
+from waypost._net.os_errors import failure_reason
+from waypost._protocol.native.provider_wire import Verified
 from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots

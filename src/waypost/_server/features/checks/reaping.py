@@ -8,13 +8,13 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.commands import ReapCheck, RemoveMachine
 from waypost._protocol.health_checks import (
     CheckState,
     agent_session,
     is_agent_session,
     is_live_agent,
 )
+from waypost._protocol.native.commands import ReapCheck, RemoveMachine
 from waypost._server.features.checks.proposals import RETRY_S, Proposals
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node

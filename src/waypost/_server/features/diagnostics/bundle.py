@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from waypost._protocol import wire
+from waypost._protocol.native import wire
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.diagnostics import Cause
-from waypost._protocol.statuses import CONNECT, NO_INSTANCE
+from waypost._protocol.native.diagnostics import Cause
+from waypost._protocol.reports.statuses import CONNECT, NO_INSTANCE
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.traffic.call_health import FAILED_MIN
 from waypost._server.features.traffic.reports import Traffic

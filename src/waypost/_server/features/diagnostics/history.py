@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from waypost._protocol.diagnostics import (
+from waypost._protocol.json_views import instance_view
+from waypost._protocol.native.diagnostics import (
     LIMIT_MAX,
     InstanceEvent,
     PastCallSettings,
@@ -17,9 +18,8 @@ from waypost._protocol.diagnostics import (
     PastService,
     PastSplit,
 )
-from waypost._protocol.json_views import instance_view
-from waypost._protocol.routing import RoutingRule, event_of, rollout_text, split_of
-from waypost._protocol.wire import Inspect
+from waypost._protocol.native.wire import Inspect
+from waypost._protocol.routing.rules import RoutingRule, event_of, rollout_text, split_of
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.credentials import ANYONE
-from waypost._protocol.diagnostics import MissingCause
+from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.native.diagnostics import MissingCause
 from waypost._server.catalog.crashes import CRASH_MS
 from waypost._server.catalog.state import Crash
 from waypost._server.features.traffic.reports import Traffic

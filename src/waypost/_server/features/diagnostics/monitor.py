@@ -10,7 +10,7 @@ from itertools import islice, repeat
 from statistics import median
 from typing import Final
 
-from waypost._net.open_files import files_max
+from waypost._os.open_files import files_max
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.agents import AgentSurvey
 from waypost._server.features.diagnostics.missing import MissingServices

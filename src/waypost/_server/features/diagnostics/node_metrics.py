@@ -9,9 +9,9 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
-from waypost._protocol.credentials import WARN_OF_END_MS
-from waypost._protocol.diagnostics import ServiceHealth
+from waypost._protocol.access.credentials import WARN_OF_END_MS
 from waypost._protocol.exact_version import exact_version
+from waypost._protocol.native.diagnostics import ServiceHealth
 from waypost._protocol.problems import KINDS
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S

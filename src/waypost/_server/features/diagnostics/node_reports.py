@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._protocol.diagnostics import BackupSchedule
+from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall

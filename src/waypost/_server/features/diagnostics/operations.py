@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.variables import NO_NAMESPACE
-from waypost._protocol import wire
-from waypost._protocol.diagnostics import (
+from waypost._client.settings.variables import NO_NAMESPACE
+from waypost._protocol.native import wire
+from waypost._protocol.native.diagnostics import (
     Failure,
     MemberHealth,
     Overview,
@@ -21,7 +21,7 @@ from waypost._protocol.diagnostics import (
     TrafficFigures,
     TrafficList,
 )
-from waypost._protocol.routing import split_of
+from waypost._protocol.routing.rules import split_of
 from waypost._server.catalog.permissions import may_inspect, may_request
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.agents import AgentHealth, agents_of

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Final
 
-from waypost._protocol.diagnostics import ServiceHealth
+from waypost._protocol.native.diagnostics import ServiceHealth
 
 ERROR_RATE_SEVERE: Final = 0.05
 """The share of failed or overdue attempts from which the console shows a service in red."""

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.diagnostics import PastSplit
+from waypost._protocol.native.diagnostics import PastSplit
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.diagnostics import history

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from typing import Final, get_args
 
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.rollouts import VersionShare
-from waypost._protocol.routing import RolloutState, RoutingRule
+from waypost._protocol.routing.rollouts import VersionShare
+from waypost._protocol.routing.rules import RolloutState, RoutingRule
 from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.fleet import Fleet

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.statuses import CONNECT, NO_INSTANCE
+from waypost._protocol.reports.statuses import CONNECT, NO_INSTANCE
 from waypost._server.features.diagnostics.failures import explain_dependencies
 from waypost._server.features.diagnostics.states import Judgment, Reason
 from waypost._server.features.traffic.reports import Traffic

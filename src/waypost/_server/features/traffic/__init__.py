@@ -4,6 +4,6 @@
 ``reports`` receives the consumers' counts, which ``store`` retains and ``views`` presents.
 ``load_rounds`` turns the providers' load into weights. Reports are relayed outside the log.
 
-Every source counts in a ``Tally`` (``_protocol/tally.py``). The store keeps the consumers' side and
-the providers apart, and ``sums`` merges them by subtraction, so that a call counts once.
+Every source counts in a ``Tally`` (``_protocol/reports/tally.py``). The store keeps the consumers'
+side and the providers apart, and ``sums`` merges them by subtraction, so that a call counts once.
 """

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.host_port import parse_host_port
-from waypost._protocol.ip import read_address
+from waypost._net.host_port import parse_host_port
+from waypost._net.ip import read_address
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog

@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from waypost._protocol.attempts import Attempt, AttemptReport, ReportReceipt
-from waypost._protocol.statuses import CANCELED, FAILURES, STATUSES, status_of_http
-from waypost._protocol.tally import Tally
-from waypost._protocol.traffic import PATIENCE_S
+from waypost._protocol.reports.attempts import Attempt, AttemptReport, ReportReceipt
+from waypost._protocol.reports.statuses import CANCELED, FAILURES, STATUSES, status_of_http
+from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._server.features.traffic.addresses import InstanceAddresses, ServiceAddresses
 from waypost._server.features.traffic.reports import Traffic, require_report
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name

@@ -17,7 +17,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final, NamedTuple
 
-from waypost._protocol.traffic import REPORT_S, CallCounts
+from waypost._protocol.reports.traffic import REPORT_S, CallCounts
 from waypost._server.features.traffic.store import ROWS_MAX, Unreported
 from waypost._server.registry.consumers import CALLED_S
 from waypost._server.runtime.chunking import Steps

@@ -15,8 +15,8 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._protocol.statuses import CANCELED, CONNECT, FAILURES, RESET, TIMEOUT, UNKNOWN
-from waypost._protocol.traffic import (
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, RESET, TIMEOUT, UNKNOWN
+from waypost._protocol.reports.traffic import (
     BUCKETS,
     OVERDUE_S,
     REPORT_S,

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from waypost._balance.load_weights import REPORT_S, LoadWeights
-from waypost._protocol import wire
+from waypost._protocol.native import wire
 from waypost._server.catalog.state import Catalog
 from waypost._server.indexes import discard_from
 from waypost._server.registry.peer_interfaces import PeerChannels

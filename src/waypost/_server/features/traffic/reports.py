@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol import wire
-from waypost._protocol.statuses import STATUSES
-from waypost._protocol.traffic import (
+from waypost._protocol.native import wire
+from waypost._protocol.reports.statuses import STATUSES
+from waypost._protocol.reports.traffic import (
     BUCKETS,
     REPORT_S,
     ROWS_PER_REPORT_MAX,

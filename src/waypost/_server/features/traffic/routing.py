@@ -5,8 +5,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from waypost._protocol.commands import SetRouting
-from waypost._protocol.routing import RoutingRule, SplitList, split_of, validate_rule
+from waypost._protocol.native.commands import SetRouting
+from waypost._protocol.routing.rules import RoutingRule, SplitList, split_of, validate_rule
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively

@@ -22,9 +22,9 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
-from waypost._protocol.diagnostics import TrafficSeries, TrafficSummary
-from waypost._protocol.statuses import NO_INSTANCE
-from waypost._protocol.traffic import Counts, InstanceCounts, TrafficSource
+from waypost._protocol.native.diagnostics import TrafficSeries, TrafficSummary
+from waypost._protocol.reports.statuses import NO_INSTANCE
+from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.sums import Sums, excess, merge, rounded, total_of
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit

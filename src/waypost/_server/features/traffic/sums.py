@@ -12,9 +12,9 @@ from itertools import accumulate
 from operator import add
 from typing import Final, get_args
 
-from waypost._protocol.diagnostics import TrafficFigures
-from waypost._protocol.statuses import CANCELED, CONNECT, FAILURES, NO_INSTANCE, UNKNOWN
-from waypost._protocol.traffic import BUCKETS, Counts, TrafficSource, upper_bound_s
+from waypost._protocol.native.diagnostics import TrafficFigures
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, NO_INSTANCE, UNKNOWN
+from waypost._protocol.reports.traffic import BUCKETS, Counts, TrafficSource, upper_bound_s
 
 STATUSES_MAX: Final = 10
 """The number of statuses in a sum from which further failures count as "unknown".

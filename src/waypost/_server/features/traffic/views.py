@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from waypost._protocol.diagnostics import (
+from waypost._protocol.native.diagnostics import (
     ConsumerTraffic,
     InstanceTraffic,
     ServiceTraffic,
@@ -17,7 +17,7 @@ from waypost._protocol.diagnostics import (
     TrafficSummary,
     VersionTraffic,
 )
-from waypost._protocol.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
+from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.store import (
     NO_VERSION,

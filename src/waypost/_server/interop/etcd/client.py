@@ -21,10 +21,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from waypost._client.backoff import Backoff
-from waypost._client.host_names import server_names
-from waypost._client.rng import random
-from waypost._protocol.host_port import join_host_port
+from waypost._client.link.backoff import Backoff
+from waypost._net.host_names import server_names
+from waypost._net.host_port import join_host_port
+from waypost._os.rng import random
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import (

@@ -32,8 +32,8 @@ from typing import Any, Final, Literal, get_args
 
 import msgspec
 
+from waypost._net.host_port import join_host_port
 from waypost._protocol.facts import facts_of, missing_facts, with_facts
-from waypost._protocol.host_port import join_host_port
 from waypost._protocol.schemes import declares_tls
 from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
 from waypost.errors import Invalid, none_of

@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.key_names import full_key
-from waypost._protocol.name_caches import name_cache
+from waypost._net.name_caches import name_cache
+from waypost._protocol.access.key_names import full_key
 from waypost.errors import Invalid
 from waypost.model import (
     NACOS_ALIAS_KEY,

@@ -29,7 +29,9 @@ from typing import Any, Final
 import msgspec
 
 from waypost._consensus.storage.files import sync_file
-from waypost._protocol.commands import (
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.json_views import AUDIT_GAPS
+from waypost._protocol.native.commands import (
     Apply,
     Command,
     Operation,
@@ -40,17 +42,15 @@ from waypost._protocol.commands import (
     SetRouting,
     Transact,
 )
-from waypost._protocol.declarations import (
+from waypost._protocol.native.declarations import (
     DeclaredNamespace,
     DeclaredService,
     Entry,
     EntryChange,
     key_text,
 )
-from waypost._protocol.identities import Grants
-from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.routing import RoutingRule, event_of, witnesses_of
+from waypost._protocol.routing.rules import RoutingRule, event_of, witnesses_of
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.audit.retention import copy_fairly
 from waypost.model import Revision

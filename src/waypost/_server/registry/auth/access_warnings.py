@@ -8,10 +8,10 @@ import contextlib
 import logging
 from collections.abc import Iterator
 
-from waypost._protocol.credentials import WARN_OF_END_MS
+from waypost._protocol.access.credentials import WARN_OF_END_MS
+from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.durations import format_time_left
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.seen_clients import SeenClients, first_lines
 from waypost._server.registry.auth.token_expiry import left_ms, tokens_left_ms

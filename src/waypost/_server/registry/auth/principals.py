@@ -16,7 +16,17 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.commands import (
+from waypost._protocol.access.credentials import ANYONE, LOCAL
+from waypost._protocol.access.identities import (
+    IMPLIED,
+    OPERATOR,
+    Grants,
+    Identity,
+    covers_namespace,
+    sha256_of,
+)
+from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
     Command,
@@ -25,16 +35,6 @@ from waypost._protocol.commands import (
     Refused,
     encode_part,
 )
-from waypost._protocol.credentials import ANYONE, LOCAL
-from waypost._protocol.identities import (
-    IMPLIED,
-    OPERATOR,
-    Grants,
-    Identity,
-    covers_namespace,
-    sha256_of,
-)
-from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.permissions import (
     NEEDS_TOKEN,
     denied,

@@ -9,9 +9,9 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
-from waypost._protocol.credentials import ANYONE, DNS, LOCAL
-from waypost._protocol.identities import IMPLIED
-from waypost._protocol.ip import is_loopback
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.credentials import ANYONE, DNS, LOCAL
+from waypost._protocol.access.identities import IMPLIED
 from waypost._server.registry.auth.needs import RESOLVE, Needs
 from waypost._server.registry.auth.principals import LastRequest, Principal, identity_name
 from waypost._server.registry.node import Node

@@ -8,8 +8,8 @@ before that can raise the shared counter.
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import Register, RegisterChecked
 from waypost._protocol.generated_ids import is_generated
+from waypost._protocol.native.commands import Register, RegisterChecked
 from waypost._server.catalog.instances import REQUESTED_MAX, superseded
 from waypost._server.catalog.rows import has_address_of, unpack
 from waypost._server.catalog.state import Catalog

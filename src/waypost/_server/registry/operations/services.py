@@ -16,9 +16,12 @@ import msgspec
 
 from waypost._consensus.core.contract import KIND_BATCH, NO_BALLOT, SnapshotMeta
 from waypost._consensus.storage.snapshots import backup
-from waypost._protocol import wire
-from waypost._protocol.admin_wire import ClusterRequest, ClusterState
-from waypost._protocol.commands import (
+from waypost._net.host_port import split_host_port
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.health_checks import Check
+from waypost._protocol.native import wire
+from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
+from waypost._protocol.native.commands import (
     Attach,
     Command,
     Deregister,
@@ -27,11 +30,8 @@ from waypost._protocol.commands import (
     RegisterChecked,
     SetHealth,
 )
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import Check
-from waypost._protocol.host_port import split_host_port
-from waypost._protocol.provider_wire import Drained, Outcomes
-from waypost._protocol.wire import Consistency, Holding, NodeStatus
+from waypost._protocol.native.provider_wire import Drained, Outcomes
+from waypost._protocol.native.wire import Consistency, Holding, NodeStatus
 from waypost._server.catalog.leases import has_silent_session
 from waypost._server.catalog.permissions import may_inspect, may_request
 from waypost._server.catalog.rows import has_address_of

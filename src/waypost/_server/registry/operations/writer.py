@@ -14,7 +14,8 @@ from contextvars import Context
 from secrets import token_hex
 from typing import Final
 
-from waypost._protocol.commands import (
+from waypost._protocol.field_limits import validate_fields
+from waypost._protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
     Attach,
@@ -33,8 +34,7 @@ from waypost._protocol.commands import (
     decode_part,
     encode_part,
 )
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.provider_wire import Outcomes
+from waypost._protocol.native.provider_wire import Outcomes
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import PROTOCOL, Principal
 from waypost._server.registry.node import Node

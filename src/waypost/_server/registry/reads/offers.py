@@ -1,12 +1,12 @@
-"""Apply ``_protocol.offers`` to the rows of a service in steps, because a service can be large."""
+"""Apply ``_protocol.routing.offers`` to a service's rows in steps, because a service can be large."""
 
 import math
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from waypost._protocol.offers import Candidate, Offers, candidate_of
-from waypost._protocol.queries import has_health, matching
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing.offers import Candidate, Offers, candidate_of
+from waypost._protocol.routing.queries import has_health, matching
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.runtime.chunking import (
     Steps,

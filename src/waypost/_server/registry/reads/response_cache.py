@@ -15,8 +15,8 @@ from collections.abc import Collection
 
 import msgspec
 
-from waypost._protocol.queries import select
-from waypost._protocol.wire import ServiceSummary, encode
+from waypost._protocol.native.wire import ServiceSummary, encode
+from waypost._protocol.routing.queries import select
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.offers import select_in_slices

@@ -11,9 +11,9 @@ service, and has either a change of the instance or a revision for which ``reass
 from itertools import takewhile
 from typing import Final
 
-from waypost._protocol.offers import Candidate
-from waypost._protocol.roles import Roles
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing.offers import Candidate
+from waypost._protocol.routing.roles import Roles
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog

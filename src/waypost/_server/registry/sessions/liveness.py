@@ -12,7 +12,9 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from waypost._protocol.commands import (
+from waypost._protocol.access.credentials import RENEWAL_GRACE_MS
+from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._protocol.native.commands import (
     Command,
     Expire,
     ExpireCredentials,
@@ -22,8 +24,6 @@ from waypost._protocol.commands import (
     Sweep,
     encode_part,
 )
-from waypost._protocol.credentials import RENEWAL_GRACE_MS
-from waypost._protocol.trust_rules import rule_name_of
 from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.catalog.leases import report_of_silence
 from waypost._server.catalog.state import Applied

@@ -7,8 +7,8 @@ reused addresses in the history, so a registration has no extra cost.
 from collections.abc import Callable, Generator, Iterator
 from typing import Final
 
-from waypost._protocol.commands import Sweep
-from waypost._protocol.trust_rules import rule_name_of
+from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._protocol.native.commands import Sweep
 from waypost._server.catalog.eviction import Case, Census, decide
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry

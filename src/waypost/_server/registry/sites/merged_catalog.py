@@ -6,10 +6,10 @@ The revisions of this view are used only to invalidate caches, and cannot be com
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
-from waypost._protocol.call_settings import CallSettings
-from waypost._protocol.credentials import AuthMode
+from waypost._protocol.access.credentials import AuthMode
+from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.registry.reads.catalog_reader import (

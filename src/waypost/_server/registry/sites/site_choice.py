@@ -7,16 +7,16 @@ splits of several sites become instance weights if they differ.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from waypost._protocol.offers import HEAVIEST, Offers
-from waypost._protocol.preference import (
+from waypost._protocol.routing.offers import HEAVIEST, Offers
+from waypost._protocol.routing.preference import (
     EXCLUDED,
     REJECTED,
     UNLISTED,
     is_intended,
     tier_of,
 )
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.unconfirmed import is_unconfirmed
+from waypost._protocol.routing.rules import RoutingRule
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost.model import InstanceId, Record, is_resolvable
 
 Rank = tuple[int, int]

@@ -13,14 +13,20 @@ from functools import partial
 
 from msgspec import structs
 
-from waypost._protocol import wire
-from waypost._protocol.call_settings import CallSettings
-from waypost._protocol.commands import CloseLockSession, Deregister, DropNode, FireEvent, ReadKey
-from waypost._protocol.credentials import AuthMode
+from waypost._protocol.access.credentials import AuthMode
+from waypost._protocol.access.identities import Identity
+from waypost._protocol.access.key_names import quoted_key
+from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
-from waypost._protocol.identities import Identity
-from waypost._protocol.key_names import quoted_key
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import (
+    CloseLockSession,
+    Deregister,
+    DropNode,
+    FireEvent,
+    ReadKey,
+)
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.permissions import (
     denied,
     denied_lookup,

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.wire import Resolve, Services, ServiceSummary
+from waypost._protocol.native.wire import Resolve, Services, ServiceSummary
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener

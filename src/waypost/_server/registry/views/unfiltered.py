@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 
-from waypost._protocol import wire
+from waypost._protocol.native import wire
 from waypost._server.catalog.rows import Row
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.node import Node

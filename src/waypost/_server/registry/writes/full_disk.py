@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from waypost._protocol import commands
+from waypost._protocol.native import commands
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.catalog.tables.sessions import held_by

@@ -16,7 +16,7 @@ Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from waypost._protocol.commands import SINCE_VERSION, Command, Origin, decode_part
+from waypost._protocol.native.commands import SINCE_VERSION, Command, Origin, decode_part
 from waypost._protocol.versions import NEWEST, V1
 from waypost._server.catalog.failed_entry import names_of
 from waypost._server.catalog.state import Catalog

@@ -20,7 +20,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.host_port import join_host_port
+from waypost._net.host_port import join_host_port
 from waypost._server.interop.nacos.instances import Host, health_of, host_of, instance_of, is_dubbo
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, NacosName, name_of, read_name
 from waypost._server.sync.backend import for_each

@@ -15,11 +15,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._client.connection import ClientOrigin, Connection, open_connection
+from waypost._client.link.connection import ClientOrigin, Connection, open_connection
 from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._protocol import provider_wire, wire
-from waypost._protocol.addresses import ADDRESS_DEFAULT, parse_addresses
-from waypost._protocol.commands import (
+from waypost._protocol.access.addresses import ADDRESS_DEFAULT, parse_addresses
+from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import (
     ClientCommand,
     Deregister,
     Refused,
@@ -27,9 +28,8 @@ from waypost._protocol.commands import (
     RegisterChecked,
     SetHealth,
 )
-from waypost._protocol.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.offers import Offers
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.routing.offers import Offers
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.interop.nacos.names import config_key
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.sync.backend import TIMEOUT_S, Backend

@@ -23,7 +23,7 @@ from urllib.parse import quote_plus, unquote_plus
 import msgspec
 from msgspec.structs import replace
 
-from waypost._client.host_names import lookup_allowance_s
+from waypost._net.host_names import lookup_allowance_s
 from waypost._protocol.schemes import declares_tls
 from waypost._server.interop.nacos.names import NAME_KEYS, name_of, read_name
 from waypost._server.sync.backend import NOT_A_COPY, TIMEOUT_S, SingleWrites, for_each

@@ -3,7 +3,7 @@
 import uuid
 
 from tests.support.nodes import LocalServer
-from waypost._protocol.commands import FireEvent
+from waypost._protocol.native.commands import FireEvent
 from waypost._server.catalog.tables.events import EVENTS_MAX
 
 

@@ -13,8 +13,8 @@ from tests.support.nodes import running_server, secured_config
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, log_in, signed
-from waypost._protocol.commands import PutIdentity
-from waypost._protocol.identities import Grants
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.commands import PutIdentity
 from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.nomad import cleaning_up, restoring
 from waypost._server.app import Server

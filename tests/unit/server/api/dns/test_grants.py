@@ -5,9 +5,9 @@ from dnslib import RCODE
 
 from tests.support.dns_client import DnsClient, running_dns
 from tests.unit.server.api.tokens import enforce
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.credentials import DNS
-from waypost._protocol.identities import Grants
+from waypost._protocol.access.credentials import DNS
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.admin_wire import AccessRequest
 
 
 async def code(dns: DnsClient, name: str) -> str:

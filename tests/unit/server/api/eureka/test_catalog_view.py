@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.nodes import LocalServer
-from waypost._protocol.commands import Attach, Register, Suspect
+from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost._server.api.eureka.catalog_view import WINDOW_MS, CatalogView, Form
 from waypost.model import HEALTHS, Instance
 

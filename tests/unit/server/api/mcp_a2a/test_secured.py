@@ -4,8 +4,8 @@ import pytest
 
 from tests.support.mcp_replicas import AGENT_CARD, CLOCK, Scenario
 from tests.support.secured import allow, bearer
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.access.identities import Grants, sha256_of, token_of
+from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server.catalog import permissions
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 

@@ -13,7 +13,7 @@ from tests.support.nacos_peer import ports
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import wait_until
 from tests.unit.server.api.nacos.harness import NacosHarness
-from waypost._protocol.commands import Suspect
+from waypost._protocol.native.commands import Suspect
 from waypost._server.interop.nacos.names import read_name
 
 

@@ -10,7 +10,7 @@ from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import mounted_api
 from tests.unit.server.api.nacos.harness import NacosHarness
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._server.api.nacos import logins
 from waypost._server.interop.nacos.names import read_name
 from waypost._server.registry.auth import limits

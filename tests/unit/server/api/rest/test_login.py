@@ -8,8 +8,8 @@ import pytest
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from waypost._client.admin import read_audit, request_access, request_cluster
-from waypost._protocol import admin_wire, wire
-from waypost._protocol.identities import sha256_of
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.native import admin_wire, wire
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import LOGOUTS_MAX, IdentityTable
 from waypost._server.features.access import console_logins as logins

@@ -7,8 +7,14 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._protocol.identities import Grants
-from waypost._protocol.traffic import CallCounts, Counts, InstanceCounts, TrafficReport, bucket_of
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.reports.traffic import (
+    CallCounts,
+    Counts,
+    InstanceCounts,
+    TrafficReport,
+    bucket_of,
+)
 
 OLD, NEW = "127.1.0.1:8000", "127.1.0.2:8000"
 

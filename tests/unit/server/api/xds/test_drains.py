@@ -13,8 +13,8 @@ from google.rpc import status_pb2
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import act_as, token_for
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.access.identities import Grants, sha256_of
+from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server.api.xds import server as xds_server
 from waypost._server.api.xds.resources import EDS
 from waypost.errors import Rejected

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.api.xds.records import record
-from waypost._protocol.offers import serving
+from waypost._protocol.routing.offers import serving
 from waypost._server.api.xds.endpoints import (
     localities_of,
     numeric,

@@ -12,8 +12,8 @@ from tests.support.nodes import secured_config
 from tests.support.secured import allow as allow_new
 from tests.unit.server.api.tokens import act_as, token_for
 from tests.unit.server.api.xds.grpc_client import Registry, Stream, ports, xds_registry
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.access.identities import Grants, sha256_of
+from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server.api.xds.resources import CDS, EDS
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret

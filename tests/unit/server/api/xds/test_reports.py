@@ -31,9 +31,9 @@ from tests.support.clients.xds.reports import (
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._protocol.admin_wire import AccessRequest
-from waypost._protocol.identities import Grants
-from waypost._protocol.traffic import (
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._protocol.reports.traffic import (
     REPORT_BYTES_MAX,
     CallCounts,
     Counts,

@@ -14,7 +14,7 @@ from tests.support.nodes import running_server
 from tests.support.waiting import poll_until
 from tests.unit.server.api.xds.grpc_client import Registry, Stream, ports, xds_registry
 from tests.unit.server.api.xds.records import record
-from waypost._protocol.call_settings import NO_CALL_SETTINGS
+from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
 from waypost._server.api.xds import streams
 from waypost._server.api.xds.messages import decode_delta, decode_sotw
 from waypost._server.api.xds.resources import CDS, EDS, LDS, ResourceCache

@@ -10,8 +10,8 @@ from google.protobuf import any_pb2
 from tests.support.nodes import running_server
 from tests.unit.server.api.xds.fakes import Client, FakeResources
 from tests.unit.server.api.xds.records import record
-from waypost._protocol.commands import Register
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native.commands import Register
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.endpoints import localities_of
 from waypost._server.api.xds.names import version_in

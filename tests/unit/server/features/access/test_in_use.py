@@ -23,10 +23,10 @@ from tests.support.secured import (
 )
 from tests.support.waiting import wait_until
 from waypost._client.admin import request_configuration
-from waypost._protocol.commands import Apply
-from waypost._protocol.configuration import ConfigurationRequest, ConfigurationResult
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.access.identities import Grants, sha256_of
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
+from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.app import Server
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.seen_clients import RECENT_S

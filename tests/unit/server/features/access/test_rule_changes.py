@@ -25,9 +25,11 @@ from tests.unit.server.features.access.test_workload_logins import (
 )
 from waypost._client.admin import read_status
 from waypost._client.registry import core_of
-from waypost._protocol.admin_wire import Ended
-from waypost._protocol.claims import Claims
-from waypost._protocol.commands import (
+from waypost._protocol.access.claims import Claims
+from waypost._protocol.access.identities import Credential, Grants, Identity
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.native.admin_wire import Ended
+from waypost._protocol.native.commands import (
     ActFor,
     Attach,
     DropTrustRule,
@@ -39,8 +41,6 @@ from waypost._protocol.commands import (
     Refused,
     Register,
 )
-from waypost._protocol.identities import Credential, Grants, Identity
-from waypost._protocol.trust_rules import TrustRule
 from waypost._server.catalog import identities, trust_rules
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.snapshot_format import dump, load

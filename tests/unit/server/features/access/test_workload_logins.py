@@ -33,10 +33,22 @@ from tests.support.secured import (
 from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed
 from waypost._client.admin import read_status, request_access
-from waypost._client.channel import Channel
+from waypost._client.link.channel import Channel
 from waypost._client.registry import core_of
-from waypost._protocol import admin_wire, wire
-from waypost._protocol.commands import (
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.access.credentials import SECRET_BYTES
+from waypost._protocol.access.identities import (
+    Credential,
+    Grants,
+    Identity,
+    Quota,
+    sha256_of,
+    token_of,
+)
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.native import admin_wire, wire
+from waypost._protocol.native.commands import (
     ActFor,
     Command,
     DropTrustRule,
@@ -47,11 +59,6 @@ from waypost._protocol.commands import (
     PutNode,
     PutTrustRule,
 )
-from waypost._protocol.connection_string import parse_connection_string
-from waypost._protocol.credentials import SECRET_BYTES
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.identities import Credential, Grants, Identity, Quota, sha256_of, token_of
-from waypost._protocol.trust_rules import TrustRule
 from waypost._server.agent import consul
 from waypost._server.app import Server
 from waypost._server.catalog import identities
@@ -119,7 +126,9 @@ async def test_workload_registers_its_name_and_renews_its_token(
     node: Server, rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await administer(node, "trust", rule=rule)
-    monkeypatch.setattr("waypost._client.login.random", lambda: -2.0)  # Renew as often as possible.
+    monkeypatch.setattr(
+        "waypost._client.link.login.random", lambda: -2.0
+    )  # Renew as often as possible.
     shared_token = WorkloadLogins._shared_token
     async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed())) as registry:
         await registry.register("orders", host="127.0.0.1", port=80, wait=True)

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from waypost import Check, Invalid
-from waypost._client.check import complete_checks
+from waypost._client.provider.check import complete_checks
 from waypost._protocol import health_checks
 from waypost._protocol.mcp_a2a.descriptions import as_meta
 from waypost._server.features.checks.http_probe import HttpResponseReader, request_of

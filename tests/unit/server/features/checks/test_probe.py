@@ -18,7 +18,7 @@ from tests.support.check_targets import (
 )
 from tests.support.ports import free_port
 from tests.support.tcp import Handler, reset_on_close
-from waypost._client.host_names import HostNames
+from waypost._net.host_names import HostNames
 from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check, validate_check
 from waypost._server.features.checks import grpc_probe, http_probe
 from waypost._server.features.checks.probe import Probes, TlsContexts

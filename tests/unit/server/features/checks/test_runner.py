@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from tests.support.waiting import wait_until
-from waypost._protocol.commands import Command, OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.health_checks import Check, CheckState
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native.commands import Command, OpenLockSession, PutCheck, SetRouting
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.tables.ownership import Share
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.checks import probe

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from tests.support.routing import rejecting_rule
-from waypost._protocol.commands import Apply, OpenLockSession, PutCheck, SetRouting
-from waypost._protocol.declarations import DeclaredService
 from waypost._protocol.health_checks import Check
-from waypost._protocol.offers import serving
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native.commands import Apply, OpenLockSession, PutCheck, SetRouting
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.routing.offers import serving
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.checks import probe

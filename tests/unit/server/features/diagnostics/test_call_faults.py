@@ -9,9 +9,9 @@ from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
-from waypost._protocol.commands import Apply
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.tally import Tally
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.reports.tally import Tally
 from waypost._server.features.diagnostics.call_faults import ROUND_S
 
 pytestmark = pytest.mark.virtual_time

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._cli.history import rows_of
-from waypost._protocol.commands import (
+from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import (
     Deregister,
     LogBatch,
     Register,
@@ -16,10 +17,9 @@ from waypost._protocol.commands import (
     SetHealth,
     SetRouting,
 )
-from waypost._protocol.health_checks import Check
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.native.wire import Inspect
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.timestamps import parse_time
-from waypost._protocol.wire import Inspect
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog

@@ -13,12 +13,12 @@ from tests.unit.server.catalog.feed import Feed
 from tests.unit.server.catalog.test_rollouts import down, up
 from waypost._cli.history import rows_of
 from waypost._client.admin import read_audit
-from waypost._protocol import wire
-from waypost._protocol.commands import ActFor, PutIdentity, Refused, SetAccess, SetRouting
-from waypost._protocol.diagnostics import PastChanges
-from waypost._protocol.identities import OPERATOR, Grants, Quota
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.routing import Rollout, RoutingRule, validate_rule
+from waypost._protocol.access.identities import OPERATOR, Grants, Quota
+from waypost._protocol.native import wire
+from waypost._protocol.native.commands import ActFor, PutIdentity, Refused, SetAccess, SetRouting
+from waypost._protocol.native.diagnostics import PastChanges
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rules import Rollout, RoutingRule, validate_rule
 from waypost._server.catalog.rollouts import in_state
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.features.diagnostics.history import with_rules

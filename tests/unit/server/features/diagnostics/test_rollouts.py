@@ -9,9 +9,9 @@ from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.balance.records import record
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import ServiceDetails
-from waypost._protocol.routing import Rollout, RoutingRule
-from waypost._protocol.wire import Inspect
+from waypost._protocol.native.diagnostics import ServiceDetails
+from waypost._protocol.native.wire import Inspect
+from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.features.diagnostics.rollouts import _problems_of
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.verdicts import versions_of

@@ -9,10 +9,10 @@ import pytest
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from waypost._cli.history import rows_of
-from waypost._protocol.commands import Apply, Deregister, Expire, PutCheck, Suspect
-from waypost._protocol.declarations import DeclaredService
-from waypost._protocol.diagnostics import PastChanges
 from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import Apply, Deregister, Expire, PutCheck, Suspect
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.diagnostics import PastChanges
 from waypost._server.features.diagnostics import monitor
 from waypost.model import Health, Instance
 

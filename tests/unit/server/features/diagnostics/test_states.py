@@ -7,9 +7,9 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer, running_server
-from waypost._protocol.commands import Deregister, Expire, PutCheck, Suspect
 from waypost._protocol.health_checks import Check
-from waypost._protocol.tally import Tally
+from waypost._protocol.native.commands import Deregister, Expire, PutCheck, Suspect
+from waypost._protocol.reports.tally import Tally
 from waypost._server.features.diagnostics.losses import LOST_MS, STABLE_MS
 from waypost.model import Instance
 

@@ -15,10 +15,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutStatus
-from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
-from waypost._protocol.traffic import (
+from waypost._protocol.reports.traffic import (
     BUCKETS,
     REPORT_S,
     Counts,
@@ -27,6 +24,9 @@ from waypost._protocol.traffic import (
     bucket_of,
     upper_bound_s,
 )
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rollouts import RolloutStatus
+from waypost._protocol.routing.rules import Rollout, RolloutState, RoutingRule
 from waypost._server.catalog.rollouts import begun, in_state, started
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
-from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 
 TENANTS = Consumer("shop", 120), Consumer("web", 70), Consumer("billing", 10)
 

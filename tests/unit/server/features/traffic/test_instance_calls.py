@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from waypost._protocol.tally import Tally
-from waypost._protocol.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.instance_calls import RETAINED_S, InstanceCalls
 from waypost._server.features.traffic.store import Reporter
 from waypost._server.runtime.chunking import at_once

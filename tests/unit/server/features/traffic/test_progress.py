@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.traffic import TrafficSource
+from waypost._protocol.reports.traffic import TrafficSource
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost.model import Instance, Record
 
 GOOD = Version(replicas=2)

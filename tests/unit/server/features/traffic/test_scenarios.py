@@ -9,7 +9,7 @@ from itertools import islice
 import pytest
 
 from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
-from waypost._protocol.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 
 CANARY = Version(replicas=2)
 THREE_TENANTS = (

@@ -2,7 +2,7 @@
 
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
-from waypost._protocol.traffic import CallCounts, TrafficReport
+from waypost._protocol.reports.traffic import CallCounts, TrafficReport
 from waypost.model import validate_service
 
 

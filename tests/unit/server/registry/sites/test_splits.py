@@ -17,9 +17,9 @@ from tests.support.waiting import wait_until
 from tests.unit.server.api.consul.blocking import index_of
 from tests.unit.server.api.test_call_settings import declare, loaded_view
 from tests.unit.server.registry.sites.test_apis import hosts
-from waypost._protocol.call_settings import CallSettings
-from waypost._protocol.commands import Attach, Register, Suspect
-from waypost._protocol.routing import RoutingRule
+from waypost._protocol.calls.call_settings import CallSettings
+from waypost._protocol.native.commands import Attach, Register, Suspect
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.native import watch
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE

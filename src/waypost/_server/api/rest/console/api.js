@@ -10,7 +10,7 @@ export const splitLane = (name) => name.match(/^(.+)~([a-z0-9](?:[a-z0-9-]{0,61}
 
 const covers = (patterns, name) =>
   patterns.some((each) => each === name || (each.endsWith("*") && name.startsWith(each.slice(0, -1))));
-// These rules match _protocol/identities.py. A full name is "NAMESPACE/NAME", or "/NAME" without a namespace.
+// These rules match _protocol/access/identities.py. A full name is "NAMESPACE/NAME", or "/NAME" without a namespace.
 const coversFull = (patterns, name) => covers(patterns.map((each) => each.replace(/^\*(?=\/)/, () => name.split("/")[0])), name);
 const fullService = (name) => (name.includes("/") ? name : `/${name}`);
 const coversService = (patterns, name) =>

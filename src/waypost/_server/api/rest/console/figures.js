@@ -47,7 +47,7 @@ export const coverageText = ({ sources, unaccounted }) =>
 export const statusesOf = ({ statuses }) =>
   Object.entries(statuses).sort(([a, x], [b, y]) => isClientError(a) - isClientError(b) || y - x);
 
-// The rule matches _protocol/statuses.py.
+// The rule matches _protocol/reports/statuses.py.
 export const isClientError = (status) =>
   !/^(5\d\d|429|[a-z_]+|DATA_LOSS|DEADLINE_EXCEEDED|INTERNAL|RESOURCE_EXHAUSTED|UNAVAILABLE|UNKNOWN)$/.test(status);
 

@@ -12,14 +12,14 @@ from collections.abc import Iterable, Sequence
 from math import ceil, log2
 from typing import Final, Literal, NamedTuple, get_args
 
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.traffic import (
+from waypost._protocol.reports.traffic import (
     BUCKETS_PER_DOUBLING,
     OVERDUE_S,
     Counts,
     bucket_of,
     upper_bound_s,
 )
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.features.traffic.rollouts.evidence import (
     Evidence,
     Slowdown,

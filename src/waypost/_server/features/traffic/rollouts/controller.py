@@ -13,11 +13,11 @@ from contextvars import Context
 from functools import partial
 from typing import Final
 
-from waypost._protocol.commands import SetRouting
-from waypost._protocol.credentials import ANYONE
-from waypost._protocol.rollouts import RolloutStatus
-from waypost._protocol.routing import Rollout, RoutingRule
-from waypost._protocol.traffic import InstanceCounts, TrafficSource
+from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.native.commands import SetRouting
+from waypost._protocol.reports.traffic import InstanceCounts, TrafficSource
+from waypost._protocol.routing.rollouts import RolloutStatus
+from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.catalog.permissions import may
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from math import exp, inf, log, log1p, sqrt
 from typing import Final
 
-from waypost._protocol.traffic import BUCKETS_PER_DOUBLING
+from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING
 
 PROOF: Final = log(100)
 """The strength that proves a fault.

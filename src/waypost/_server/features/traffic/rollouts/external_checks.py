@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.routing import Rollout
+from waypost._protocol.routing.rules import Rollout
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.progress import Progress

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from waypost._protocol.traffic import Counts
+from waypost._protocol.reports.traffic import Counts
 
 _CALLS_MIN: Final = 3
 """The fewest calls that show a fault. One reset connection can fail a call and its retry."""

@@ -5,9 +5,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from waypost._protocol.generated_ids import primary_id, secondary_id
-from waypost._protocol.offers import Candidate, Offers, candidate_of
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.traffic import InstanceCounts
+from waypost._protocol.reports.traffic import InstanceCounts
+from waypost._protocol.routing.offers import Candidate, Offers, candidate_of
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.features.traffic.rollouts.comparison import Sample, Warmth
 from waypost.model import InstanceId, Record, is_resolvable
 

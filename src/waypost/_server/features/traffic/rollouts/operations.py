@@ -10,10 +10,15 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from waypost._protocol.commands import SetRouting
-from waypost._protocol.rollout_plan import validate_plan
-from waypost._protocol.rollouts import HOW_TO_REPORT, RolloutList, RolloutRequest, RolloutStatus
-from waypost._protocol.routing import RoutingRule, validate_names, validate_rule
+from waypost._protocol.native.commands import SetRouting
+from waypost._protocol.routing.rollout_plan import validate_plan
+from waypost._protocol.routing.rollouts import (
+    HOW_TO_REPORT,
+    RolloutList,
+    RolloutRequest,
+    RolloutStatus,
+)
+from waypost._protocol.routing.rules import RoutingRule, validate_names, validate_rule
 from waypost._server.catalog.rollouts import Running, begun, in_state, overtaken, started
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController

@@ -14,9 +14,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.durations import format_duration
-from waypost._protocol.rollouts import HOW_TO_REPORT, RolloutStatus
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._protocol.routing.rollouts import HOW_TO_REPORT, RolloutStatus
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rollouts import in_state
 from waypost._server.features.traffic.rollouts import verdicts
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts, Sampler

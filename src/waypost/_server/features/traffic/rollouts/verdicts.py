@@ -5,11 +5,11 @@ from shlex import quote
 
 from msgspec.structs import asdict
 
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.rollouts import RolloutStatus, VersionFigures, VersionShare
-from waypost._protocol.routing import RoutingRule
-from waypost._protocol.statuses import UNKNOWN
-from waypost._protocol.traffic import OVERDUE_S, upper_bound_s
+from waypost._protocol.reports.statuses import UNKNOWN
+from waypost._protocol.reports.traffic import OVERDUE_S, upper_bound_s
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rollouts import RolloutStatus, VersionFigures, VersionShare
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES, Signal
 from waypost._server.features.traffic.rollouts.failures import Failures
 from waypost._server.features.traffic.rollouts.fleet import Fleet

@@ -15,8 +15,8 @@ from dataclasses import replace
 from math import log
 from typing import Final, NamedTuple
 
-from waypost._protocol.rollout_plan import RolloutPlan
-from waypost._protocol.traffic import REPORT_S
+from waypost._protocol.reports.traffic import REPORT_S
+from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.features.traffic.rollouts.comparison import (
     ERROR_FACTOR,
     Comparison,

@@ -1,0 +1,271 @@
+"""The part of a client that finds services: its connection, views and cache, and their lifecycle.
+
+The HTTP and gRPC integrations need only this part. Every worker process pays for loading it, so it
+imports nothing that registers instances or manages the registry. ``core`` adds that.
+
+The methods take the names of services as a program writes them, and add the default namespace. Pass
+a name that is already complete through ``namespace.verbatim``.
+"""
+
+import asyncio
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from waypost._balance import PolicyFunction, PolicyName
+from waypost._balance.policy_names import validate_policy
+from waypost._client.consumer.live_views import ChangeQueue, LiveViews
+from waypost._client.consumer.pauses import PauseDetector
+from waypost._client.consumer.service import LiveService
+from waypost._client.consumer.service_cache import ServiceCache
+from waypost._client.consumer.traffic import TrafficReporter
+from waypost._client.link.channel import Channel
+from waypost._client.link.connection import Connection
+from waypost._client.settings.arguments import query_of
+from waypost._client.settings.lanes import own_lane
+from waypost._client.settings.namespace import DefaultNamespace
+from waypost._client.settings.options import ConnectOptions
+from waypost._client.settings.variables import ZONE_VARIABLE
+from waypost._os.client_thread import ClientLoop, has_closed, on_client_loop, open_client
+from waypost._os.rng import random
+from waypost._protocol.access.static_instances import parse_static
+from waypost.errors import Unavailable
+from waypost.model import Query, ServiceName, lane_name, validate_service
+
+SWEEP_S: Final = 10.0
+"""How often a client looks for unused services. This is the precision of the idle limits."""
+
+
+class ConsumerCore:
+    """Creates a consumer's components, forwards connection events to them, and closes them."""
+
+    def __init__(self, options: ConnectOptions, *, client_loop: ClientLoop | None = None) -> None:
+        """Start a client on ``client_loop``, which defaults to the running event loop."""
+        self._client_loop = client_loop or ClientLoop(asyncio.get_running_loop())
+        self.site_names: tuple[str, ...] | None = None
+        """The name of the local site, followed by the names of the linked remote sites.
+
+        The value is None until the client has tried to fetch the names from the registry.
+        """
+        self.timeout_s = options.timeout_s
+        self._services: dict[tuple[object, ...], LiveService] = {}
+        name = ",".join(sorted(map(str, options.addresses)))
+        self.cache = ServiceCache(options.cache_dir, name)
+        self.namespace = DefaultNamespace(
+            options.namespace, options.namespace_source, options.registry, self.cache.names
+        )
+        if options.static is not None:
+            self.namespace.is_final = True
+        self._static, self._overrides = options.static or (), options.overrides
+        self._load_static()
+        self.channel = Channel(options)
+        self.views = LiveViews(self.channel, self.cache, self.namespace)
+        self.pauses = PauseDetector(self.channel, self.views, options.timeout_s)
+        self.traffic: TrafficReporter | None = None
+        if options.reports_traffic:
+            self.traffic = TrafficReporter(self.channel, self._client_loop, self.namespace)
+            self.pauses.on_pause = self.traffic.start_over
+        self._closing: asyncio.Task[None] | None = None
+        self.on_sweep: set[Callable[[], None]] = set()
+        """Callbacks that run on the client loop after each search for unused services."""
+        self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
+        self.channel.open(self)
+
+    def _load_static(self) -> None:
+        """Give the cache the static instances, under their full names as far as they are known."""
+        overrides = parse_static(self._overrides, self.namespace.qualify)
+        names = {instance.service for instance in overrides}
+        self.cache.preload([*overrides, *(i for i in self._static if i.service not in names)])
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether ``close`` has been called."""
+        return self._closing is not None
+
+    @on_client_loop
+    async def full_name(self, name: str) -> ServiceName:
+        """Return the full name of a service, after waiting for the registry if that is necessary.
+
+        Raises:
+            Invalid: The name is malformed.
+            Unavailable: The name depends on the registry, which has never been reached.
+        """
+        validate_service(name)
+        if not self.namespace.is_certain(name):
+            try:
+                async with asyncio.timeout(self.timeout_s):
+                    await self.channel.connected()
+            except TimeoutError:
+                raise self.channel.unavailable() from None
+        return self.namespace.full_name(name)
+
+    def service(
+        self,
+        name: ServiceName,
+        policy: PolicyName | PolicyFunction | None,
+        *,
+        tags: Sequence[str] = (),
+        zone: str = "",
+        version: str = "",
+        meta: Mapping[str, str] | None = None,
+        near: str | None = None,
+        panic: bool = False,
+    ) -> LiveService:
+        """Return the ``LiveService`` for these arguments, creating and caching it on first use."""
+        if policy is not None:
+            validate_policy(policy)
+        validate_service(name)
+        query = query_of("any", tags, zone, version, meta)
+        near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
+        return self._service(name, policy, query, near, panic, is_marked=False)
+
+    def _service(
+        self,
+        name: ServiceName,
+        policy: PolicyName | PolicyFunction | None,
+        query: Query,
+        near: str,
+        panic: bool,
+        *,
+        is_marked: bool,
+    ) -> LiveService:
+        filters = query.tags, query.zone, query.version, tuple(sorted(query.meta.items()))
+        key = name.lower(), policy, filters, near, panic, is_marked
+        service = self._services.get(key)
+        if service is not None:
+            service.idle_s = 0.0
+            return service
+
+        lane = own_lane()
+
+        def open_marked(lane: str) -> LiveService:
+            return self._service(lane_name(name, lane), policy, query, near, panic, is_marked=True)
+
+        def begin() -> LiveService:
+            if key in self._services:  # Another thread was faster.
+                return self._services[key]
+            made = self._services[key] = LiveService(
+                self.views.follow(name),
+                query,
+                policy,
+                client_loop=self._client_loop,
+                random=random,
+                clock_ns=time.monotonic_ns,
+                timeout_s=self.timeout_s,
+                pauses=self.pauses,
+                near=near,
+                panic=panic,
+                traffic=self.traffic,
+                own_lane=lane,
+                is_marked=is_marked,
+                open_marked=open_marked,
+            )
+            return made
+
+        return self._client_loop.call(begin)
+
+    def sweep(self) -> None:
+        """Release the services and watches that are no longer used, and schedule the next sweep."""
+        self._sweep_timer.cancel()
+        self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
+        for key, service in list(self._services.items()):
+            if service.live_view.is_replaceable and service.unsubscribe_if_idle(SWEEP_S):
+                del self._services[key]
+        self.views.forget_unused()
+        for callback in list(self.on_sweep):
+            callback()
+
+    def watch(self, name: ServiceName | None) -> ChangeQueue:
+        """Start queueing the changes of a service, or of all services if ``name`` is None."""
+        if name is not None:
+            validate_service(name)
+        return self._client_loop.call(
+            lambda: ChangeQueue(self.views.follow(name or ""), self._client_loop, self.timeout_s)
+        )
+
+    def is_only_cached(self, name: ServiceName) -> bool:
+        """Return True if the client has never reached the registry, but has cached a service."""
+        if self.channel.has_connected:
+            return False
+        recalled = self.cache.recall(self.namespace.full_name(name))
+        return recalled is not None and bool(recalled[0].records)
+
+    @on_client_loop
+    async def learn_site_names(self, wait_s: float) -> None:
+        """Wait up to ``wait_s`` seconds for the registry to send its site names in the handshake.
+
+        If the registry is unreachable, assume that there are no linked sites.
+        """
+        try:
+            async with asyncio.timeout(wait_s):
+                await self.channel.connected(patient=False)
+        except (TimeoutError, Unavailable):
+            self.site_names = self.site_names or ()
+
+    async def close(self) -> None:
+        """Disconnect. Closing twice has no effect."""
+        with suppress(Unavailable):  # Ignore the error if the client is already closed.
+            await self._closed(self._leave)
+
+    @on_client_loop
+    async def _closed(self, leave: Callable[[], Awaitable[None]]) -> None:
+        # Finish closing even if the calling task is canceled.
+        await asyncio.shield(self._start_closing(leave))
+
+    def _start_closing(self, leave: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        # This task is not restarted, because its exception belongs to the caller of ``close``.
+        self._closing = self._closing or asyncio.create_task(self._close(leave))
+        return self._closing
+
+    async def _close(self, leave: Callable[[], Awaitable[None]]) -> None:
+        self._sweep_timer.cancel()
+        self.pauses.close()
+        try:
+            await leave()
+        finally:
+            self.views.close()
+            for service in self._services.values():
+                service.is_closed = True
+            await self.channel.close()
+            await self.cache.close()
+            has_closed(self)
+
+    async def _leave(self) -> None:
+        """Send the last messages, before the connection closes."""
+        if self.traffic is not None:
+            self.traffic.close()
+
+    # ChannelListener callbacks
+
+    def connected(self, connection: Connection) -> None:
+        """Restore the client's state on a new connection."""
+        self.site_names = connection.welcome.sites
+        self._learn_namespace(connection)
+        connection.on_data = self.pauses.note_running
+        self._restore(connection)
+
+    def _restore(self, connection: Connection) -> None:
+        self.views.connected(connection)
+
+    def _learn_namespace(self, connection: Connection) -> None:
+        was_final, assumed = self.namespace.is_final, self.namespace.name
+        self.namespace.connected(connection.registry, connection.welcome)
+        if not was_final:
+            self._qualify_again()
+            if self.traffic is not None and assumed != self.namespace.name:
+                self.traffic.discard()
+
+    def _qualify_again(self) -> None:
+        self._load_static()
+        self.views.qualify_again()
+
+    def disconnected(self) -> None:
+        """Notify the components that the connection was lost."""
+        self.views.disconnected()
+
+
+def open_consumer(options: ConnectOptions) -> ConsumerCore:
+    """Open a client that only finds services, on the shared client thread."""
+    return open_client(lambda client_loop: ConsumerCore(options, client_loop=client_loop))

@@ -1,0 +1,666 @@
+"""A live view of one service, from which a consumer picks instances.
+
+A watch keeps the view up to date, so a pick only reads memory. Calls made through ``call`` are
+counted and timed, and the policy learns from their outcomes.
+
+Marked calls never use the pool of ordinary calls. They use the pool of their lane, or a second pool
+of the ordinary instances. A broken lane further down therefore cannot eject an instance for
+ordinary calls.
+
+The client loop updates the view while other threads use it, so updates to the pool take a lock.
+An uncontended lock costs about 0.1 microseconds.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from time import monotonic_ns, time
+from types import TracebackType
+from typing import Final, Self
+from weakref import WeakSet
+
+import msgspec
+
+from waypost._balance import (
+    AffinityKey,
+    Outcome,
+    PolicyFunction,
+    PolicyName,
+    ServicePool,
+    TrackedEndpoint,
+)
+from waypost._balance.affinity import CallerKey
+from waypost._balance.policy_names import validate_keyed
+from waypost._client.consumer.live_views import LiveView
+from waypost._client.consumer.pauses import QUIET_S, PauseDetector
+from waypost._client.consumer.traffic import FIRST_ATTEMPTS_MAX, TrafficReporter
+from waypost._client.settings.lanes import lane_or
+from waypost._os.client_thread import ClientLoop, on_client_loop
+from waypost._os.counter_lock import counter_lock
+from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
+from waypost._os.threads import OsLock
+from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY
+from waypost._protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
+from waypost._protocol.reports.tally import FAILED, OVERDUE, UNTIMED, CallResult, bucket_for
+from waypost._protocol.reports.traffic import PATIENCE_S, bucket_of
+from waypost._protocol.routing.offers import serving
+from waypost._protocol.routing.queries import matching, select
+from waypost.errors import NoInstance, Unavailable
+from waypost.model import SITE_KEY, Change, Instance, Query, Record, Revision, ServiceName, Source
+
+log = SafeLogger("waypost.client")
+
+IDLE_S: Final = 300.0
+"""How long a client keeps watching a service that it does not use.
+
+Watching the service again costs one round trip, which is negligible once in five minutes.
+"""
+EMPTY_IDLE_S: Final = 30.0
+"""How long a client keeps watching an unused service that has no instances.
+
+The time is shorter than ``IDLE_S``, because an empty view is of no use during an outage.
+"""
+LANE_WAIT_S: Final = 1.0
+"""How long ``Service.pick`` may block the event loop to load a lane, which takes one round trip."""
+_CALLER_SEED: Final = os.urandom(16).hex()
+"""Distinguishes the processes of different containers, which often have the same pid."""
+_NO_ERRORS: Final = frozenset(("success", "client_error", None))
+
+
+class Service:
+    """A live view of a service, from which instances can be picked.
+
+    Create it with ``Registry.service``. The view is updated in the background, and serves the last
+    known instances while the registry is unreachable. It is empty until the first data arrives, so
+    await ``ready`` before using ``records``, ``instances`` or ``pick``.
+
+    After the process was frozen or the machine has slept, these three block for up to a second
+    until the view is current. To keep the event loop running meanwhile, await ``ready`` first.
+
+    ``pick`` and ``call`` follow the current lane (see ``waypost.lane``), but the caller must send
+    the mark to the instance. The first pick in a lane blocks in the same way. ``records`` and
+    ``instances`` list only the ordinary instances.
+    """
+
+    def __init__(self, live: "LiveService") -> None:
+        self._live = live
+        live.holders.add(self)
+
+    @property
+    def name(self) -> ServiceName:
+        """The full name of the service. It can change until the client has first connected."""
+        return self._live.name
+
+    @property
+    def policy(self) -> PolicyName | PolicyFunction:
+        """The load-balancing policy that picks instances."""
+        return self._live.pool.policy
+
+    async def ready(self) -> None:
+        """Wait until the instances have been loaded from the registry or the cache.
+
+        Raises:
+            Denied: The token may not watch this service.
+            Unavailable: The registry is unreachable and nothing is cached.
+        """
+        await self._live.ready_for_call()
+
+    @property
+    def records(self) -> tuple[Record, ...]:
+        """The records of all matching instances, including drained and unhealthy instances."""
+        return self._live.current().listed().records
+
+    @property
+    def instances(self) -> tuple[Instance, ...]:
+        """The usable instances of the versions that get calls."""
+        return self._live.current().called_instances()
+
+    def pick(self, *, key: AffinityKey | None = None) -> Instance:
+        """Pick an instance according to the policy, without a request to the registry.
+
+        The call is not tracked. Use ``call`` instead if the policy should learn from response times
+        and failures.
+
+        Args:
+            key: The key for the "affinity" policy. Equal keys get the same instance.
+
+        Returns:
+            The chosen instance.
+
+        Raises:
+            Invalid: A key was passed, and also a policy other than "affinity".
+            NoInstance: No instance is available, or the view has not been loaded yet.
+        """
+        live = self._live.current()
+        if live.lanes and (lane := lane_or(live.own_lane)) in live.lanes:
+            live = live.for_lane(lane)
+            live.load_briefly()
+        return live.pool.pick(live.key_for(key)).instance
+
+    def call(self, *, key: AffinityKey | None = None) -> "ServiceCall":
+        """Pick an instance for an ``async with`` block, and record the outcome for load balancing.
+
+        The duration of the block counts as the response time, and an exception counts as a failure
+        of the instance. A cancellation counts as a failure only if the call was already unusually
+        slow.
+
+        Args:
+            key: The key for the "affinity" policy. Equal keys get the same instance.
+
+        Returns:
+            An asynchronous context manager that yields the chosen ``Instance``. Entering it awaits
+            ``ready``, and raises ``NoInstance`` if no instance is available.
+        """
+        return ServiceCall(self._live, key)
+
+    @property
+    def revision(self) -> Revision:
+        """The registry revision that this view reflects, or 0 if it is unknown."""
+        return self._live.live_view.view.revision
+
+    @property
+    def source(self) -> Source | None:
+        """The origin of the data, or None before the first data arrives.
+
+        This is "follower" while the watch is connected, and "cache" or "disk" while the registry is
+        unreachable.
+        """
+        return self._live.live_view.view.source
+
+    @property
+    def as_of(self) -> float:
+        """The Unix time at which the data was last known to be current, in seconds."""
+        return self._live.live_view.as_of_s
+
+    @property
+    def age(self) -> float:
+        """The time since the data was last known to be current, in seconds."""
+        return self._live.live_view.age_s
+
+
+class LiveService:
+    """The implementation of ``Service``, which holds the instance pool and tracks calls in flight.
+
+    The integrations use this class directly, because they need control over instance selection and
+    retries.
+    """
+
+    def __init__(
+        self,
+        live_view: LiveView,
+        query: Query,
+        policy: PolicyName | PolicyFunction | None,
+        *,
+        client_loop: ClientLoop,
+        random: Callable[[], float],
+        clock_ns: Callable[[], int],
+        timeout_s: float,
+        pauses: PauseDetector,
+        near: str = "",
+        panic: bool = False,
+        traffic: TrafficReporter | None = None,
+        own_lane: str = "",
+        is_marked: bool = False,
+        open_marked: "Callable[[str], LiveService] | None" = None,
+    ) -> None:
+        """Subscribe to a view.
+
+        ``query`` must not filter by health, because the pool applies its own health filter.
+        ``open_marked`` returns the service for marked calls to a lane, or to "" for no lane.
+        """
+        self._client_loop = client_loop
+        self.live_view = live_view
+        self._query = query
+        self.own_lane = own_lane
+        """The lane of this process, which marks the calls whose context names no lane."""
+        self.is_marked = is_marked
+        """Whether this object serves marked calls, which say nothing about the service's health."""
+        self._open_marked = open_marked
+        self.lanes: tuple[str, ...] = ()
+        """The lanes in which the service has instances."""
+        self.traffic = self._reporter = traffic
+        self._timeout_s = timeout_s
+        self._pauses = pauses
+        self._has_caught_up = False
+        """Whether a user has waited for the loaded view to reach the disk cache."""
+        self._reported_run, self._first_attempts = -1, 0
+        """The latest ``TrafficReporter.run`` whose first call has ended, and the attempts since."""
+        self.records: tuple[Record, ...] = ()
+        self._is_listed = False
+        """Whether the application reads the list of instances, so that no change can wait."""
+        self._clock_ns = clock_ns
+        self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
+        self.is_ready = False
+        """Whether the pool has been filled from a loaded view."""
+        self.is_closed = False
+        """Whether the client has been closed. If so, the view no longer receives updates."""
+        self.is_released = False
+        """Whether the client has stopped updating this object because it was not used."""
+        self.holders: WeakSet[object] = WeakSet()
+        """The objects, such as an application's handles, that prevent the release."""
+        self.idle_s = 0.0
+        """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
+        self.in_flight = 0
+        """The number of calls in flight, including those to instances that have been removed."""
+        self._own_policy: PolicyName | PolicyFunction | None = policy
+        """The policy that the application has chosen, or None to use that of the service."""
+        self.pool = ServicePool(
+            DEFAULT_POLICY,
+            random=random,
+            clock=clock_ns,
+            service=live_view.service,
+            zone=near,
+            panic=panic,
+        )
+        self.pool.on_ejected = self._log_ejection
+        self.pool.may_be_outdated = live_view.may_be_outdated
+        live_view.on_weights.append(self._weigh)
+        live_view.refreshes.append(self.refresh)
+        live_view.postponers.append(self._postpone)
+        self.refresh()
+        if live_view.suspects_in_use[self]:
+            live_view.test_suspects()
+
+    @property
+    def name(self) -> ServiceName:
+        """The name of the service."""
+        return self.live_view.service
+
+    async def ready(self) -> None:
+        """Wait until the pool has been filled from the registry or the cache, and is current."""
+        if not self.is_ready:
+            await self._load()
+        elif self.must_catch_up():
+            await self.catch_up()
+
+    def for_lane(self, lane: str) -> "LiveService":
+        """Return the service for the calls with a mark, or with "" for none. It may be unloaded."""
+        if not lane or self._open_marked is None:
+            return self
+        self.idle_s = 0.0
+        is_absent = self.is_ready and lane not in self.lanes
+        return self._open_marked("" if is_absent else lane)
+
+    async def ready_for_call(self) -> "LiveService":
+        """Return the service for a call in the current context, once that service is ready."""
+        await self.ready()
+        if not (lane := lane_or(self.own_lane)):
+            return self
+        await (marked := self.for_lane(lane)).ready()
+        return marked
+
+    def ready_blocking(self) -> Self:
+        """Return this service, after blocking until ``ready`` has returned."""
+        if not self.is_ready:
+            self._client_loop.wait(self.ready())
+        return self.current()
+
+    def load_briefly(self) -> None:
+        """Block for up to ``LANE_WAIT_S`` until the pool has been filled."""
+        if not (self.is_ready or self._client_loop.is_here):
+            self._client_loop.submit(self.ready()).wait(LANE_WAIT_S)
+
+    @on_client_loop
+    async def _load(self) -> None:
+        await self.live_view.ready(self._timeout_s)
+        self.refresh()
+        await self.catch_up()
+
+    def must_catch_up(self) -> bool:
+        """Return True if ``catch_up`` must precede the next pick."""
+        now = time()
+        if self._has_caught_up and -QUIET_S < now - self._pauses.used_at < QUIET_S:
+            self._pauses.used_at = now
+            return False
+        return self.is_ready
+
+    def current(self) -> Self:
+        """Return this service, after blocking until it has caught up if that is necessary."""
+        if self.must_catch_up():
+            self.catch_up_blocking()
+        return self
+
+    async def catch_up(self, time_left_s: float = 0.0) -> None:
+        """Wait until the pool reflects the changes that a pause may have delayed.
+
+        See ``PauseDetector.catch_up``.
+        """
+        with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
+            async with asyncio.timeout(self._pauses.limit_s(time_left_s)):
+                await self._client_loop.run(self._catch_up(time_left_s))
+        self._note_caught_up()
+
+    def catch_up_blocking(self, time_left_s: float = 0.0) -> None:
+        """Block until ``catch_up`` has ended, unless this is the thread that would run it."""
+        if not self._client_loop.is_here:
+            with suppress(Unavailable):
+                work = self._client_loop.submit(self._catch_up(time_left_s))
+                work.wait(self._pauses.limit_s(time_left_s))
+            self._note_caught_up()
+
+    async def _catch_up(self, time_left_s: float) -> None:
+        await self._pauses.catch_up(time_left_s)
+        self.live_view.settle(at_any_cost=True)
+        await self.live_view.stored()
+
+    def _note_caught_up(self) -> None:
+        self._has_caught_up, self._pauses.used_at = self.is_ready, time()
+
+    def key_for(self, key: AffinityKey | None) -> AffinityKey | None:
+        """Return the key for a pick without a request, which may be that of this process."""
+        if key is not None:
+            validate_keyed(self._own_policy)
+        elif self._own_policy is None and self.live_view.calls.key == CALLER_KEY:
+            return caller_key()
+        return key
+
+    def pick_for_call(self, key: AffinityKey | None) -> TrackedEndpoint:
+        """Pick the instance for a call, and count the call as failed if there is none."""
+        try:
+            return self.pool.pick(self.key_for(key))
+        except NoInstance:
+            self.count_failed_call("no_instance")
+            raise
+
+    def begin(self, endpoint: TrackedEndpoint, is_timed: bool = True) -> "StartedCall":
+        """Start tracking a call to an endpoint.
+
+        When the call finishes, pass the returned object to ``end`` or ``release``. Only a timed
+        call can become overdue.
+        """
+        if self.live_view.is_choice_wanted:
+            self._report_choice(endpoint)
+        with counter_lock:
+            endpoint.in_flight += 1
+            self.in_flight += 1
+        started = StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance)
+        if is_timed and (traffic := self.traffic) is not None:
+            traffic.unanswered.add(started)
+            traffic.schedule()
+        return started
+
+    @never_raises
+    def _report_choice(self, endpoint: TrackedEndpoint) -> None:
+        self.live_view.is_choice_wanted = False
+        with suppress(Unavailable):  # The client may be closed.
+            self._client_loop.soon(
+                partial(self.live_view.report_choice, self.pool.explain(endpoint))
+            )
+
+    def note_response(self, started: "StartedCall") -> None:
+        """Record that the response headers have arrived, so the call cannot become overdue."""
+        if self.traffic is not None:
+            self.traffic.unanswered.discard(started)
+
+    @never_raises
+    def open_stream(self, started: "StartedCall", latency_ns: int | None) -> None:
+        """Record that a call has succeeded so far, and may stay open for a long time."""
+        traffic, instance = self.traffic, started.instance
+        if traffic is not None and SITE_KEY not in instance.meta:
+            bucket = bucket_for("", latency_ns)
+            key = self.name, instance.id, instance.version, self.is_marked, "", bucket
+            traffic.tally.open_stream(started, key, monotonic_ns())
+            traffic.schedule()
+
+    def count(
+        self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None, status: str
+    ) -> None:
+        """Count an attempt for the next traffic report. A finalizer may call this method.
+
+        ``elapsed_ns`` is None if the duration says nothing about the instance. ``status`` is one of
+        ``STATUSES``, or "" if the attempt has succeeded or was no longer needed.
+        """
+        traffic, instance = self.traffic, started.instance
+        if traffic is None:
+            return
+        traffic.unanswered.discard(started)
+        try:
+            name, tally = self.live_view.service, traffic.tally
+            if outcome not in _NO_ERRORS or status == CANCELED:
+                bucket = FAILED
+            else:
+                bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
+                if outcome is not None and not self.is_marked:
+                    with counter_lock:
+                        tally.calls[name, "answered"] += 1
+            if SITE_KEY not in instance.meta:
+                key = name, instance.id, instance.version, self.is_marked, status, bucket
+                if started in tally.streams:
+                    tally.end_stream(started, key, monotonic_ns())
+                else:
+                    with counter_lock:
+                        tally.attempts[key] += 1
+            traffic.schedule()
+            if self._reported_run != traffic.run:
+                self._report_first_call(traffic, has_failed=bucket == FAILED)
+        except Exception:  # noqa: BLE001
+            report_fault("the traffic counts")
+
+    @never_raises
+    def count_failed_call(self, result: CallResult = "failed") -> None:
+        """Count a call that has failed for good. A finalizer may call this method."""
+        if (traffic := self.traffic) is not None and self.is_ready and not self.is_marked:
+            with counter_lock:
+                traffic.tally.calls[self.live_view.service, result] += 1
+            traffic.schedule()
+            if self._reported_run != traffic.run:
+                self._report_first_call(traffic, has_failed=True)
+
+    def _report_first_call(self, traffic: TrafficReporter, *, has_failed: bool) -> None:
+        self._first_attempts += 1
+        if not has_failed or self._first_attempts >= FIRST_ATTEMPTS_MAX:
+            self._reported_run, self._first_attempts = traffic.run, 0
+        traffic.report_now()
+
+    def end_block(self, started: "StartedCall", error: BaseException | None) -> None:
+        """End the call of a ``with`` block, which has raised ``error`` or has succeeded."""
+        if error is None:
+            self.end(started, "success")
+            return
+        is_failure = isinstance(error, Exception)
+        status = status_of_error(error, otherwise=EXCEPTION)
+        outcome: Outcome | None = "failed_after_sending" if is_failure else None
+        elapsed_ns = self.end(started, outcome, status, has_response=status == EXCEPTION)
+        if status == RESET:
+            is_reset = not isinstance(error, ConnectionRefusedError)
+            self.note_failed_connection(started.endpoint, is_reset=is_reset)
+        if is_failure or elapsed_ns >= PATIENCE_S * 1e9:
+            self.count_failed_call()
+
+    @never_raises
+    def note_failed_connection(self, endpoint: TrackedEndpoint, *, is_reset: bool = False) -> None:
+        """Record that a connection could not be opened, or has broken without a response."""
+        if is_reset and not endpoint.is_out:
+            return  # A live server also causes a single reset, when it closes an idle connection.
+        record = endpoint.record
+        note = partial(self.live_view.suspects.note_failure, record)
+        with suppress(Unavailable):  # The client may be closed.
+            if record.suspect and record.health != "critical":
+                self._client_loop.call(note)  # The caller's next pick must not return the instance.
+            else:
+                self._client_loop.soon(note)
+
+    def end(
+        self,
+        started: "StartedCall",
+        outcome: Outcome | None,
+        status: str = "",
+        *,
+        is_timed: bool = True,
+        has_response: bool = False,
+    ) -> int:
+        """Count a call, pass its outcome to the pool, and return its duration in nanoseconds.
+
+        ``has_response`` states that the instance has responded, although the call may have failed.
+        """
+        started.stop()
+        elapsed_ns, endpoint = self.learn(started, outcome), started.endpoint
+        if endpoint.is_out and endpoint.record.suspect and not has_response:
+            with suppress(Unavailable):  # The client may be closed.
+                self._client_loop.soon(partial(self.live_view.suspects.skip, endpoint.record))
+        self.count(started, outcome, elapsed_ns if is_timed else None, status)
+        return elapsed_ns
+
+    def learn(
+        self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None = None
+    ) -> int:
+        """Pass the outcome of a call to the pool, and return its duration in nanoseconds.
+
+        ``outcome`` is None if the caller abandoned the call. ``elapsed_ns`` defaults to the time
+        since the call began.
+        """
+        if elapsed_ns is None:
+            elapsed_ns = self._clock_ns() - started.began_ns
+        elapsed_ns = max(elapsed_ns, 0)  # A test may have replaced the clock during the call.
+        with self._lock:
+            try:
+                self.pool.learn(started.endpoint, elapsed_ns, outcome)
+            except Exception:  # noqa: BLE001
+                report_fault("the statistics of an instance")
+        return elapsed_ns
+
+    @never_raises
+    def note_overdue(self, started: "StartedCall") -> None:
+        """Pass a call that has had no response for ``OVERDUE_S`` to the pool."""
+        with self._lock:
+            self.pool.note_overdue(started.endpoint, started.began_ns)
+
+    def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
+        """Count a call, and stop tracking it without affecting the choice of instances."""
+        self.count(started, None, self._clock_ns() - started.began_ns if is_timed else None, "")
+        started.stop()
+
+    def unsubscribe_if_idle(self, elapsed_s: float) -> bool:
+        """Add to the idle time, and unsubscribe from the view if the limit is exceeded.
+
+        Return True if the service was released.
+        """
+        is_used = self.holders or self.in_flight or self.pool.callers_instance
+        self.idle_s = 0.0 if is_used else self.idle_s + elapsed_s
+        if self.idle_s > (IDLE_S if self.records or self.pool.endpoints else EMPTY_IDLE_S):
+            self.is_released = True
+            self.live_view.on_weights.remove(self._weigh)
+            self.live_view.refreshes.remove(self.refresh)
+            self.live_view.postponers.remove(self._postpone)
+            del self.live_view.suspects_in_use[self]
+            self.live_view.test_suspects()
+        return self.is_released
+
+    def listed(self) -> Self:
+        """Return this service without postponed changes, and postpone none from now on."""
+        self._is_listed = True
+        if self.live_view.is_postponed:
+            with suppress(Unavailable):  # The client may be closed.
+                self._client_loop.soon(partial(self.live_view.settle, at_any_cost=True))
+            self.catch_up_blocking()
+        return self
+
+    def called_instances(self) -> tuple[Instance, ...]:
+        """Return the instances in the pool without the spares."""
+        records = [endpoint.record for endpoint in self.listed().pool.endpoints]
+        return tuple(record.instance for record in serving(records, self.live_view.rule))
+
+    def _weigh(self, weights: dict[str, float]) -> None:
+        with self._lock:
+            self.pool.weigh(weights)
+
+    def _log_ejection(self, endpoint: TrackedEndpoint) -> None:
+        outcome = endpoint.why or f"ejected because {endpoint.ejection.why}"
+        scope = "For marked calls, instance" if self.is_marked else "Instance"
+        log.warning("%s %s/%s was %s.", scope, self.name, endpoint.id, outcome)
+
+    def _postpone(self, change: Change) -> bool:
+        is_gone = change.kind == "down" or not matching([change.record], self._query)
+        with self._lock:
+            return not self._is_listed and self.pool.postpone(change.record, is_gone=is_gone)
+
+    def refresh(self) -> None:
+        """Update the records and the pool from the view."""
+        registered = self.live_view.view.records.values()
+        is_static = self.live_view.is_static
+        # A static instance has no tags or version, and stands in for all instances.
+        records = tuple(registered if is_static else select(registered, self._query))
+        self.traffic = None if is_static else self._reporter
+        rule, suspects = self.live_view.rule, self.live_view.suspects
+        suspects.update()
+        candidates = suspects.marked((*records, *select(suspects.lost.values(), self._query)))
+        is_local = not any(record.site for record in records)  # Other sites get no reports.
+        is_counted = is_local and self.traffic is not None and not self.is_marked
+        can_report = is_counted and self.live_view.can_report
+        excluded = len(registered) - len(records)
+        with self._lock:
+            self.lanes, self.pool.service = self.live_view.lanes, self.name
+            self.pool.set_policy(self._own_policy or self.live_view.calls.policy or DEFAULT_POLICY)
+            self.pool.replace(candidates, excluded=excluded, rule=rule, can_report=can_report)
+            # Another thread takes either attribute as a sign that the pool is filled.
+            self.records, self.is_ready = records, self.live_view.view.source is not None
+        in_use = [each.record for each in self.pool.endpoints if each.record.suspect]
+        self.live_view.suspects_in_use[self] = in_use
+
+
+def caller_key() -> CallerKey:
+    """Return the affinity key of this process."""
+    return CallerKey(f"{_CALLER_SEED} {os.getpid()}")
+
+
+def status_of_error(error: BaseException, *, otherwise: str) -> str:
+    """Return the status of an attempt that has ended with an exception."""
+    if not isinstance(error, Exception):
+        return CANCELED
+    # The timeout errors of the client libraries have no common base class.
+    if "Timeout" in type(error).__name__:
+        return TIMEOUT
+    return RESET if isinstance(error, ConnectionError) else otherwise
+
+
+class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
+    """A call in flight."""
+
+    service: LiveService
+    endpoint: TrackedEndpoint
+    began_ns: int
+    instance: Instance
+    """The instance as it was registered when the call began."""
+
+    def stop(self) -> None:
+        """Stop counting the call as in flight. A finalizer may call this method."""
+        with counter_lock:
+            self.endpoint.in_flight -= 1
+            self.service.in_flight -= 1
+
+    def count_overdue(self) -> None:
+        """Count the call as overdue for the pool and the next traffic report."""
+        service, instance = self.service, self.instance
+        service.note_overdue(self)
+        if (traffic := service.traffic) is not None and SITE_KEY not in instance.meta:
+            key = service.name, instance.id, instance.version, service.is_marked, "", OVERDUE
+            traffic.tally.count(key)
+
+
+class ServiceCall:
+    """An async context manager that picks an instance on entry and records the outcome on exit.
+
+    Create it with ``Service.call``.
+    """
+
+    __slots__ = ("_key", "_service", "_started")
+
+    def __init__(self, service: LiveService, key: AffinityKey | None) -> None:
+        self._service, self._key = service, key
+        self._started: StartedCall | None = None
+
+    async def __aenter__(self) -> Instance:
+        service = await self._service.ready_for_call()
+        self._started = service.begin(service.pick_for_call(self._key))
+        return self._started.endpoint.instance
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        assert self._started is not None
+        self._started.service.end_block(self._started, error)

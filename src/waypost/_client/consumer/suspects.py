@@ -1,0 +1,238 @@
+"""Decide which suspect instances of a service this consumer still calls.
+
+A suspect instance is *dropped* if a connection to it has failed since its provider was last heard.
+Its address may then pass to another program, so it stays dropped until the provider is heard again,
+even if it is the last instance. The suspects in use are also tested, because a consumer that makes
+few calls would miss the time in which the address has no owner.
+
+No provider can be heard while the registry is down. If a connection to an instance that is not yet
+suspect fails in that time, the failure counts only after the provider has had time to reconnect.
+Otherwise, the first node that returns after a power failure would stop calls that already work.
+
+An instance whose check has timed out is neither tested nor dropped. Its check still watches the
+address, and the tests would fill the backlog of a busy server until connections fail.
+
+The instances that a blank or restored registry has lost count as suspects while they are in use.
+"""
+
+import asyncio
+import errno
+import socket
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from random import sample
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._client.consumer.view import View
+from waypost._net.host_names import HostNames, connect_to_any
+from waypost._os.safe_logging import SafeLogger, never_raises
+from waypost._os.tasks import start_task
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost.model import NO_PORT, Change, Instance, InstanceId, Record, Silence, is_resolvable
+
+log = SafeLogger("waypost.client")
+
+PROBE_S: Final = 2.0
+"""The interval between connection tests. It is long enough to add little load to the instances."""
+TIMEOUT_S: Final = 2.0
+"""The timeout of a connection test. It allows TCP to retransmit one lost packet."""
+PROBED_MAX: Final = 16
+"""How many instances are tested at a time. The limit bounds the load on a large service."""
+WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
+MARGIN_MS: Final = 1_000
+"""A failure this long before a silence counts too, as a consumer can notice a crash first."""
+RECONNECT_S: Final = 10.0
+"""How long a provider may take to be heard after an outage. It is the default lease."""
+SKIP_S: Final = 30.0
+"""How long a suspect is avoided after timeouts. It is not dropped, because it may only be slow."""
+LOST_S: Final = 3_600.0
+"""How long the instances that the registry has lost stay in use. It is the default hold time."""
+_LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, socket.EAI_AGAIN)
+"""The errors that say nothing about the instance."""
+
+Target = tuple[InstanceId, str, int]
+"""An instance's id, host and port. A failure says nothing about the same id at a new address."""
+
+
+class Suspects:
+    """The suspect instances of one view. Only the client loop may use this class."""
+
+    def __init__(self, view: View, on_change: Callable[[], None]) -> None:
+        self._view, self._on_change = view, on_change
+        self.dropped: dict[Target, int] = {}
+        """The Unix time in milliseconds after which each dropped instance must be heard."""
+        self.lost: dict[Target, Record] = {}
+        self._lost_until_s = 0.0
+        self._failed_ms: dict[Target, int] = {}
+        """The time of the last failed connection to each instance that is not dropped."""
+        self._deferred: set[Target] = set()
+        """The instances whose last failure was during an outage, and does not count yet."""
+        self._deferral_end: asyncio.TimerHandle | None = None
+        self._is_current = False
+        self._skipped: dict[Target, float] = {}
+        """The event loop time until which each instance is avoided."""
+        self._in_use: dict[Target, Record] = {}
+        self._tests: dict[Target, asyncio.Task[None]] = {}
+        self._names = HostNames(forgets_deleted=True)
+
+    def note_failure(self, record: Record) -> None:
+        """Record that a connection to an instance has failed."""
+        if (target := _target(record)) in self.dropped:
+            return
+        # The failure of a suspect must count even if this machine's clock is behind.
+        self._failed_ms[target] = max(time.time_ns() // 1_000_000, _heard_ms(record))
+        if record.suspect or self._is_current:
+            self._deferred.discard(target)
+        else:
+            self._deferred.add(target)
+        if target in self._in_use:
+            self._on_change()
+
+    def set_view_current(self, is_current: bool) -> None:
+        """Record whether the view follows a node that has a quorum."""
+        if is_current == self._is_current:
+            return
+        self._is_current = is_current
+        if self._deferral_end is not None:
+            self._deferral_end.cancel()
+        if is_current and self._deferred:
+            loop = asyncio.get_running_loop()
+            self._deferral_end = loop.call_later(RECONNECT_S, self._count_deferred)
+
+    def skip(self, record: Record) -> None:
+        """Prefer any other instance for a while, because a hung process accepts connections."""
+        if (target := _target(record)) in self._in_use and target not in self._skipped:
+            self._skipped[target] = asyncio.get_running_loop().time() + SKIP_S
+            self._on_change()
+
+    def keep(self, lost: Iterable[Record], heard_ms: int) -> None:
+        """Keep calling instances that are missing only because the registry has lost its data."""
+        for record in lost:
+            if not record.site:
+                silence = record.silence if _may_be_gone(record) else None
+                silence = silence or Silence("session", heard_ms, 0)
+                self.lost[_target(record)] = replace(record, suspect=True, silence=silence)
+                self._lost_until_s = asyncio.get_running_loop().time() + LOST_S
+
+    def forget_lost(self, changes: Iterable[Change]) -> None:
+        """Stop keeping the lost instances that the registry knows again."""
+        if self.lost:
+            ids = {change.record.instance.id for change in changes}
+            self.lost = {target: each for target, each in self.lost.items() if target[0] not in ids}
+
+    def update(self) -> None:
+        """Compare the failures with the view, before a pool is filled."""
+        if not (self.dropped or self._failed_ms or self._skipped):
+            return
+        records = {_target(record): record for record in self._view.records.values()}
+        records |= self.lost
+        for target, since_ms in list(self.dropped.items()):
+            if target not in records or _is_heard(records[target], since_ms):
+                del self.dropped[target]
+        for target, failed_ms in list(self._failed_ms.items()):
+            if (record := records.get(target)) is None:
+                del self._failed_ms[target]
+                self._deferred.discard(target)
+            elif target in self._deferred:
+                continue
+            elif _may_be_gone(record) and _heard_ms(record) <= failed_ms + MARGIN_MS:
+                self.dropped[target] = max(self._failed_ms.pop(target), _heard_ms(record))
+                name = record.instance.service
+                log.warning("Instance %s/%s was dropped because %s.", name, target[0], WHY_DROPPED)
+        suspects = {target for target, record in records.items() if record.suspect}
+        suspects -= self.dropped.keys()
+        self._skipped = {each: end for each, end in self._skipped.items() if each in suspects}
+
+    def marked(self, records: Sequence[Record]) -> Sequence[Record]:
+        """Return the records for a pool, in which those that must get no calls are critical."""
+        if self.dropped:
+            records = [_failed(r) if _target(r) in self.dropped else r for r in records]
+        if self._skipped:
+            others = [_failed(r) if _target(r) in self._skipped else r for r in records]
+            if any(map(is_resolvable, others)):
+                return others
+        return records
+
+    def use(self, suspects: Iterable[Record]) -> None:
+        """Test the suspects that the pools use or skip, and forget the other lost instances."""
+        skipped = {each: r for each, r in self._in_use.items() if each in self._skipped}
+        self._in_use = skipped | {_target(record): record for record in suspects}
+        self.lost = {each: record for each, record in self.lost.items() if each in self._in_use}
+        for target in self._tests.keys() - self._in_use.keys():
+            self._tests.pop(target).cancel()
+        self._start_tests()
+
+    def stop(self) -> None:
+        """End all connection tests, and cancel the timer for deferred failures."""
+        self.set_view_current(False)
+        self._skipped.clear()
+        self.use(())
+
+    def _start_tests(self) -> None:
+        waiting = [target for target in self._in_use if target not in self._tests]
+        for target in sample(waiting, min(len(waiting), PROBED_MAX - len(self._tests))):
+            test = partial(self._test, target, self._in_use[target])
+            self._tests[target] = start_task("suspect test", test)
+
+    async def _test(self, target: Target, record: Record) -> None:
+        is_tested = _may_be_gone(record) and record.instance.port != NO_PORT
+        if is_tested and await _fails(record.instance, self._names):
+            self.note_failure(record)
+        await asyncio.sleep(PROBE_S)
+        self._end_test(target)
+
+    @never_raises  # A task that has left ``_tests`` must not restart.
+    def _end_test(self, target: Target) -> None:
+        del self._tests[target]
+        self._start_tests()
+        now_s = asyncio.get_running_loop().time()
+        skipped = {each: end for each, end in self._skipped.items() if now_s < end}
+        lost = self.lost if now_s < self._lost_until_s else {}
+        if (skipped, lost) != (self._skipped, self.lost):
+            self._skipped, self.lost = skipped, lost
+            self._on_change()
+
+    def _count_deferred(self) -> None:
+        self._deferred.clear()
+        self._on_change()
+
+
+def _target(record: Record) -> Target:
+    return record.instance.id, record.instance.host, record.instance.port
+
+
+def _may_be_gone(record: Record) -> bool:
+    return record.suspect and not (record.silence and record.silence.source == "timeout")
+
+
+def _heard_ms(record: Record) -> int:
+    return record.silence.heard_ms if record.silence else 0
+
+
+def _is_heard(record: Record, since_ms: int) -> bool:
+    if not record.suspect:
+        return record.health != "critical"  # An eviction can make a silent instance critical.
+    return _heard_ms(record) > since_ms and not is_unconfirmed(record)
+
+
+def _failed(record: Record) -> Record:
+    return replace(record, health="critical", suspect=True, why=WHY_DROPPED)
+
+
+async def _fails(instance: Instance, names: HostNames) -> bool:
+    """Return True if a connection to the instance fails. A slow name lookup is no failure."""
+    loop, began_s = asyncio.get_running_loop(), None
+    try:
+        addresses = await names.resolve(instance.host)
+        began_s = loop.time()
+        async with asyncio.timeout(TIMEOUT_S):
+            (await connect_to_any(asyncio.Protocol(), addresses, instance.port)).close()
+    except TimeoutError:
+        # A late timeout means that this process was frozen.
+        return began_s is not None and loop.time() < began_s + 1.5 * TIMEOUT_S
+    except (OSError, UnicodeError) as error:
+        return getattr(error, "errno", None) not in _LOCAL_ERRORS
+    return False

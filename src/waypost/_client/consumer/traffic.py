@@ -1,0 +1,184 @@
+"""Counts a client's calls and attempts, and reports them to the registry.
+
+The first attempt after a report starts the timer for the next one, so an idle client has no timer.
+A report that cannot be sent is dropped, because it would look like a burst of traffic later.
+
+A process may exit without closing its client, or be frozen, as soon as its call has returned. The
+first call to each service is therefore reported before it returns, and so is the first after a
+pause.
+
+The client that owns a hooked server's instance makes no calls. It reports that server's requests.
+"""
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from contextvars import Context
+from time import monotonic_ns
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from waypost._client.consumer.consumer_name import own_name
+from waypost._client.link.channel import Channel
+from waypost._client.settings.namespace import DefaultNamespace
+from waypost._os.client_thread import ClientLoop
+from waypost._os.safe_logging import SafeLogger
+from waypost._os.threads import unpatched
+from waypost._protocol.native import wire
+from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.traffic import (
+    OVERDUE_S,
+    REPORT_S,
+    TrafficReport,
+    TrafficSource,
+)
+from waypost.model import ServiceName
+from waypost.model._names import split_lane
+
+log = SafeLogger("waypost.client")
+
+SEND_S: Final = 0.1
+"""How long a first call waits until the client loop has written its report to the socket.
+
+That normally takes 0.1 ms, and does not depend on the registry. The limit prevents a deadlock if a
+finalizer ends the call while its thread holds a lock that the loop needs.
+"""
+FIRST_ATTEMPTS_MAX: Final = 10
+"""The number of failed attempts after which a first call is assumed to have ended.
+
+By default, no call makes more attempts.
+"""
+
+
+class _OpenAttempt(Protocol):
+    @property
+    def began_ns(self) -> int: ...
+    def count_overdue(self) -> None: ...
+
+
+class TrafficReporter:
+    """The attempts of one client since its last report."""
+
+    def __init__(
+        self, channel: Channel, client_loop: ClientLoop, namespace: DefaultNamespace
+    ) -> None:
+        self._namespace = namespace
+        self.tally = Tally()
+        self.unanswered: set[_OpenAttempt] = set()
+        """The attempts that wait for a response, and have not been reported as overdue."""
+        self.is_scheduled = False
+        self.run = 0
+        """The number of pauses of this process. Each service has one first call per run."""
+        self._channel, self._client_loop, self._pid = channel, client_loop, os.getpid()
+        self._loop = client_loop.loop
+        self._timer: asyncio.TimerHandle | None = None
+        self._began_s = self._loop.time()
+        self._interval_s = 0.0
+        self._is_closed = False
+        self.source: TrafficSource = "python"
+        self.proxied: dict[ServiceName, TrafficSource] = {}
+        """The source for each service that a proxy calls, which also applies to its lanes."""
+
+    def schedule(self) -> None:
+        """Make sure that a report will follow. Any thread may call this method."""
+        if self.is_scheduled:
+            return
+        self.is_scheduled = True
+        if self._pid == os.getpid():  # A forked child must not wake the parent's loop.
+            with suppress(RuntimeError):  # The loop may be closed.
+                # The caller's context refers to its call, and would keep its connections open.
+                self._loop.call_soon_threadsafe(self._start_timer, context=Context())
+
+    def report_now(self) -> None:
+        """Send a report, and block until it has left the process. Any thread may call this."""
+        if (
+            self._pid != os.getpid()
+            or self._channel.connection is None
+            or self._client_loop.is_here
+        ):
+            return
+        # Don't yield to other greenlets, which is not allowed in every finalizer.
+        sent = unpatched("_thread", "allocate_lock")()
+        sent.acquire()
+
+        def send() -> None:
+            self.report()
+            self._loop.call_soon(sent.release)  # The connection writes in the next iteration.
+
+        with suppress(RuntimeError):  # The loop may be closed.
+            self._loop.call_soon_threadsafe(send)
+            sent.acquire(True, SEND_S)
+
+    def start_over(self) -> None:
+        """End the current period after a pause, and treat the next calls as first calls."""
+        self.run += 1
+        self.report()
+
+    def discard(self) -> None:
+        """Drop the counts since the last report, because they are stored under wrong names."""
+        self.tally.take_reports("python", "", 0)
+
+    def close(self) -> None:
+        """Send the last report."""
+        self._is_closed = True
+        self.report()
+
+    def _start_timer(self) -> None:
+        if self._timer is None and not self._is_closed:
+            connection = self._channel.connection
+            first_s = connection.welcome.traffic_ms / 1000 if connection else 0
+            self._began_s = self._loop.time()
+            self._timer = self._loop.call_later(
+                self._interval_s or first_s or REPORT_S, self.report
+            )
+
+    def report(self) -> None:
+        """Send the attempts since the last report, if the node accepts reports."""
+        period_ms = 0
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer, period_ms = None, round((self._loop.time() - self._began_s) * 1000)
+        self.is_scheduled = False
+        self._count_overdue()
+        self.tally.count_open_streams(monotonic_ns())
+        if self.tally.uncounted:
+            self.schedule()
+        reports = self.tally.take_reports(self.source, own_name(self._namespace.name), period_ms)
+        connection = self._channel.connection
+        if connection is None or not connection.welcome.traffic_ms:
+            return
+        for report in self._by_source(reports) if self.proxied else reports:
+            response = connection.start_request(wire.TRAFFIC, wire.encode(report))
+            response.add_done_callback(self._set_pace)
+
+    def _by_source(self, reports: list[TrafficReport]) -> Iterator[TrafficReport]:
+        for report in reports:
+            parts = dict[TrafficSource, TrafficReport]()
+            for name in report.services.keys() | report.calls.keys():
+                source = self.proxied.get(split_lane(name)[0], "proxy")
+                empty = replace(report, services={}, calls={}, source=source)
+                part = parts.setdefault(source, empty)
+                if name in report.services:
+                    part.services[name] = report.services[name]
+                if name in report.calls:
+                    part.calls[name] = report.calls[name]
+            yield from parts.values()
+
+    def _count_overdue(self) -> None:
+        before_ns = monotonic_ns() - OVERDUE_S * 10**9
+        for each in self.unanswered.copy():
+            if each.began_ns < before_ns:
+                self.unanswered.discard(each)
+                each.count_overdue()
+        if self.unanswered:
+            self.schedule()
+
+    def _set_pace(self, response: "asyncio.Future[bytes]") -> None:
+        if response.cancelled():
+            return
+        if (error := response.exception()) is None:
+            self._interval_s = wire.decode_number(response.result()) / 1000
+        else:
+            log.debug("The registry did not accept a traffic report. %s", error)

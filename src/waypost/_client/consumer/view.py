@@ -1,0 +1,185 @@
+"""Merges watch events into a client's view of a service, and computes the changes to report.
+
+A view accepts snapshots and changes from any node and any number of connections. It reports each
+change once and in order, as if there had been one uninterrupted watch. Duplicate and outdated
+changes are ignored.
+
+An in-memory registry restarts with a new cluster id and no instances. Instances that are missing
+from its first snapshot are therefore retained for a while, and are reported as removed only if
+their providers do not register them again. This hides the restart from consumers. After a restore,
+the view also retains its own records in place of unconfirmed ones.
+
+Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of
+the keys of ``records``. This module reads no clock, so the owner must call ``lapse`` to expire
+retained instances.
+"""
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from waypost._protocol.routing.unconfirmed import is_awaited
+from waypost.model import Change, ChangeKind, InstanceId, Record, Revision, ServiceName, Source
+
+Key = tuple[ServiceName, InstanceId]
+
+
+class View:
+    """A client's local copy of the watched instance records.
+
+    The copy reflects the state of the cluster ``cluster`` at revision ``revision``.
+    """
+
+    __slots__ = ("_deferred", "cluster", "held", "records", "revision", "source")
+
+    def __init__(self) -> None:
+        self.records: dict[Key, Record] = {}
+        self.cluster = ""
+        self.revision: Revision = 0
+        self.source: Source | None = None
+        """The origin of the records, or None before the view is loaded.
+
+        While the watch is connected, the value is "follower", because the view is a replica of the
+        registry's state.
+        """
+        self.held: set[Key] = set()
+        """The instances that the view keeps temporarily after the registry has lost its data."""
+        self._deferred: dict[Key, Record] = {}
+        """The registry's unconfirmed records of held instances."""
+
+    @property
+    def awaits_providers(self) -> bool:
+        """Whether a restored registry still waits for the provider of a usable instance."""
+        deferred = not self.held.isdisjoint(self._deferred)
+        return deferred or any(map(is_awaited, self.records.values()))
+
+    def resume_at(self, cluster: str) -> Revision:
+        """Return the revision to resume a watch from, or 0 to request a snapshot."""
+        return self.revision if cluster == self.cluster else 0
+
+    def load(self, cluster: str, records: Sequence[Record], source: Source) -> list[Change]:
+        """Fill a view that has not been loaded with cached records."""
+        changes = self._become(records, 0)
+        # Leave the revision at 0 so that the next watch starts with a full snapshot. The cached
+        # records may be incomplete, because they can omit unhealthy instances.
+        self.cluster, self.source = cluster, source
+        return changes
+
+    def replace(self, cluster: str, revision: Revision, records: Sequence[Record]) -> list[Change]:
+        """Apply a snapshot that is not older than ``resume_at``, and return the changes."""
+        if self.cluster not in ("", cluster):
+            self.held = set(self.records)
+        self._deferred = {}
+        for record in records if self.held else ():
+            if not is_awaited(record):
+                self.held.discard(_key(record))
+            elif _key(record) in self.held:
+                self._deferred[_key(record)] = record
+        changes = self._become(records, revision)
+        self.cluster, self.revision, self.source = cluster, revision, "follower"
+        return changes
+
+    def apply(self, revision: Revision, changes: Iterable[Change]) -> list[Change]:
+        """Apply the changes up to and including ``revision``.
+
+        Return the changes that subscribers should receive, which excludes duplicates.
+        """
+        reported: list[Change] = []
+        for change in changes:
+            if change.revision <= self.revision:
+                continue
+            key = _key(change.record)
+            before = self.records.get(key)
+            was_held = key in self.held
+            self.held.discard(key)
+            if change.kind == "down":
+                if before is not None:
+                    del self.records[key]
+                    reported.append(change)
+                continue
+            self.records[key] = change.record
+            kind: ChangeKind = "up" if before is None else "changed"
+            if was_held and before is not None and _is_same(before, change.record):
+                continue
+            reported.append(
+                change if change.kind == kind else msgspec.structs.replace(change, kind=kind)
+            )
+        self.revision = max(self.revision, revision)
+        self.source = "follower"
+        return reported
+
+    def lost(self) -> None:
+        """Set the view's source to "cache" after the watch has been disconnected."""
+        if self.source == "follower":
+            self.source = "cache"
+
+    def roll_back(self) -> None:
+        """Accept any snapshot next, because the registry has lost the revision of this view."""
+        self.revision, self.held = 0, set(self.records)
+
+    def retain(self, records: Sequence[Record]) -> list[Change]:
+        """Remove all other records without advancing the revision, and return the changes."""
+        self.held = set()
+        return self._become(records, self.revision)
+
+    def lapse(self) -> list[Change]:
+        """Remove the stale instances listed in ``held``, and return the resulting changes.
+
+        An instance is stale if its provider did not register it again after the registry lost its
+        data. If the registry lists it as unconfirmed, that record replaces the view's own.
+        """
+        held, deferred = self.held, self._deferred
+        self.held, self._deferred = set(), {}
+        current = (deferred.get(key) if key in held else own for key, own in self.records.items())
+        return self._become(list(filter(None, current)), self.revision)
+
+    def _become(self, records: Sequence[Record], revision: Revision) -> list[Change]:
+        before = self.records
+        after = {_key(record): record for record in records}
+        for key in before:
+            if key in self.held:
+                after[key] = before[key]
+        self.records = after
+        return diff(before, after, revision)
+
+
+def diff(before: dict[Key, Record], after: dict[Key, Record], revision: Revision) -> list[Change]:
+    """Return the changes between two states, with additions and updates in revision order.
+
+    Removals come last. A consumer that applies the changes in order therefore learns about new
+    instances before it loses the old ones.
+    """
+    changes: list[Change] = []
+    for key, record in after.items():
+        old = before.get(key)
+        if old is None:
+            changes.append(Change(record.revision, "up", record, record.since_ms))
+        elif old is not record and not _is_same(old, record):
+            changes.append(Change(record.revision, "changed", record, record.since_ms))
+    changes.sort(key=_revision)
+    changes += [_down(record, revision) for key, record in before.items() if key not in after]
+    return changes
+
+
+def _down(record: Record, revision: Revision) -> Change:
+    last = msgspec.structs.replace(record, why="no longer registered", cause="")
+    return Change(revision, "down", last, 0)
+
+
+def _is_same(a: Record, b: Record) -> bool:
+    """Return True if two records differ only in bookkeeping fields, such as the revision."""
+    return (
+        a.instance == b.instance
+        and a.health == b.health
+        and (a.why, a.cause) == (b.why, b.cause)
+        and a.suspect == b.suspect
+        and a.silence == b.silence
+    )
+
+
+def _key(record: Record) -> Key:
+    return record.instance.service, record.instance.id
+
+
+def _revision(change: Change) -> Revision:
+    return change.revision

@@ -1,0 +1,636 @@
+"""A native-protocol connection to one registry node.
+
+Frames that are sent during one event loop iteration are written to the transport together.
+Responses can arrive in any order, and are matched to requests by id.
+
+Every request completes, either with a response or with ``Unavailable`` when the connection closes.
+Writes can outlive a connection, and ``write_sender`` retries them. ``request`` allows at most
+``UNDER_WAY_MAX`` requests in flight.
+
+The client pings the node after ``ping_ms`` of silence and closes the connection after
+``deadline_ms``, which detects half-open connections. ``on_silent`` is called well before the
+deadline, so that the client can try another node.
+
+A connection that expects no response is idle. It only responds to the node's pings, and each of
+them postpones its timer, so the process wakes up once per ping. Silence then counts only after
+``IDLE_PINGS``, or from the next request.
+"""
+
+import asyncio
+import os
+import secrets
+import weakref
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final, cast
+
+import msgspec
+
+from waypost import __version__
+from waypost._client.link.login import Login
+from waypost._client.link.node_tls import SlowHandshake, connect_to_node
+from waypost._net.host_names import server_names
+from waypost._net.os_errors import failure_reason
+from waypost._os.forks import after_fork
+from waypost._protocol.access.addresses import Address
+from waypost._protocol.access.connection_string import ConnectionString
+from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.native import wire
+from waypost._protocol.native.frames import FrameReader, encode_frame
+from waypost.errors import (
+    ERRORS_BY_CODE,
+    Invalid,
+    Overloaded,
+    ProtocolViolation,
+    TokenExpired,
+    TooStale,
+    Unauthenticated,
+    Unavailable,
+    WaypostError,
+    with_cause,
+)
+
+UNDER_WAY_MAX: Final = 1024
+"""The maximum number of requests in flight.
+
+The node allows the same number of concurrent writes per connection.
+"""
+SILENT_PINGS: Final = 2
+"""The number of ping intervals without incoming data after which a node counts as unresponsive.
+
+The client sends a ping after one idle interval, and then allows one more interval for the response.
+"""
+IDLE_PINGS: Final = 2.5
+"""The number of ping intervals for which an idle connection does not count silence.
+
+One interval later, the client sends its own ping. By then, the node's ping is overdue.
+"""
+IDLE_LEASE_DEADLINES: Final = 2
+"""The shortest lease, as a multiple of ``deadline_ms``, with which a connection can become idle.
+
+A shorter lease could expire before an idle client has detected a failure and reconnected.
+"""
+ID_MAX: Final = 2**32 - 1
+"""The largest frame id that fits the 32-bit field of the frame header."""
+TLS_TIMEOUT_FACTOR: Final = 3
+"""The factor by which the connect timeout is multiplied for TLS connections.
+
+When a node fails, all of its clients reconnect at the same time, and their TLS handshakes queue up
+on the remaining nodes. The longer timeout lets a client wait for its turn instead of starting over.
+"""
+TIMEOUT_STEPS: Final = 4
+"""The number of consecutive timers that ``_response_timeout`` splits a timeout into.
+
+If this process stalls, only the current timer expires. With four timers, a stall therefore uses up
+at most a quarter of the timeout.
+"""
+_HTTP_PORT: Final = (
+    "That is an HTTP port, but this client uses the native protocol. Connect to the native port, "
+    "which is 8300 by default."
+)
+_AGENT: Final = f"waypost-python/{__version__}"
+_EVENTS: Final = frozenset(
+    (
+        *(wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH),
+        *(wire.RULE, wire.RULES, wire.LANES, wire.CALLS, wire.CONFIRM),
+    )
+)
+_ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
+
+FrameHandler = Callable[[int, int, bytes], None]
+"""A callback for watch events, which receives the frame kind, the watch id and the body."""
+
+
+OnWritten = Callable[["Connection", int, int, bytes], None]
+"""A callback for write responses, which receives the connection, frame kind, id and body."""
+
+
+class ClientOrigin:
+    """A client's id, credentials and frame counter, shared by all of its connections.
+
+    The registry deduplicates writes by client id and frame id, so a frame id must never be reused,
+    even on another connection.
+    """
+
+    __slots__ = ("_last_id", "client", "login", "registry")
+
+    def __init__(self, registry: ConnectionString | None = None) -> None:
+        """Generate a client id. ``registry`` provides the token to authenticate with, if any."""
+        self.client = secrets.token_urlsafe(12)
+        self.registry = registry
+        self.login = Login()
+        self._last_id = 0
+
+    def next_id(self) -> int:
+        """Return a frame id that this client has not used before."""
+        assert self._last_id < ID_MAX, (
+            "The client has used all 2**32 - 1 frame ids. Open a new client."
+        )
+        self._last_id += 1
+        return self._last_id
+
+
+class Connection(asyncio.Protocol):
+    """The client side of one connection. Create it with ``open_connection``."""
+
+    def __init__(self, address: Address, origin: ClientOrigin) -> None:
+        loop = asyncio.get_running_loop()
+        self.address = address
+        self.registry = origin.registry
+        """The connection string as it was when this connection was opened."""
+        self.welcome: wire.Welcome
+        self.on_event: FrameHandler = _ignore
+        self.on_written: OnWritten = _nobodys
+        self.on_going: Callable[[], None] = _nothing
+        self.on_silent: Callable[[], None] = _nothing
+        self.on_data: Callable[[], None] = _nothing
+        self.is_going_away = False
+        self.redirect_address = ""
+        """The address of a less loaded node, if this node recommended one."""
+        self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
+        self.on_moved: Callable[[], None] = _nothing
+        self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
+        self.next_id = origin.next_id
+        self.closed: asyncio.Future[str] = loop.create_future()
+        """A future that resolves to the close reason when the connection closes."""
+        self.opened_at = self.last_contact_at = self._last_sent_at = self._pinged_at = loop.time()
+        """Timestamps on the event loop's clock, in seconds."""
+        self.lease_ms = 0
+        """The lease of the session that this connection keeps alive, or 0 if there is none."""
+        self._silent_since = self.opened_at
+        """The time of the last contact, plus the time for which the node could not be heard.
+
+        That is the time for which this process was stalled, or did not expect data.
+        """
+        self._idle_s = 0.0
+        """The time for which silence does not count. It is 0 unless the connection is idle."""
+        self._expects_data = False
+        self._look_at = 0.0
+        """The scheduled time of the next liveness check."""
+        self._silent_pings = SILENT_PINGS
+        self._loop = loop
+        self._transport: asyncio.Transport | None = None
+        self._local_address: tuple[str, int] = ("", 0)
+        """A copy of the socket's address, because a task may ask after the transport is gone."""
+        self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
+        self._pending: dict[int, asyncio.Future[bytes]] = {}
+        self._drains: set[asyncio.Future[bytes]] = set()
+        self._written: set[int] = set()
+        self._outbox: list[bytes] = []
+        self._is_flush_due = False
+        self._prepare: Callable[[], None] = _nothing
+        self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
+        self._can_send = asyncio.Event()
+        self._can_send.set()
+        self._watchman: asyncio.TimerHandle | None = None
+        self._is_retiring = False
+        self._why = ""
+
+    # Requests
+
+    async def request(self, kind: int, body: bytes = b"") -> bytes:
+        """Send a request and return the response body, or raise the error that the node sent."""
+        async with self._slots:
+            await self._can_send.wait()
+            return await self.start_request(kind, body)
+
+    async def fence(self) -> None:
+        """Wait until all frames that the node has sent so far have been processed."""
+        await self.request(wire.PING)
+
+    def start_request(self, kind: int, body: bytes = b"") -> "asyncio.Future[bytes]":
+        """Send a request without flow control, and return a future for the response body."""
+        future: asyncio.Future[bytes] = self._loop.create_future()
+        if not self.is_open:
+            future.set_exception(self._gone())
+            return future
+        request_id = self.next_id()
+        self._pending[request_id] = future
+        future.add_done_callback(lambda _: self._pending.pop(request_id, None))
+        if kind == wire.DRAIN:
+            self._drains.add(future)
+            future.add_done_callback(self._drains.discard)
+        self.send_frame(kind, request_id, body)
+        return future
+
+    def send_write(self, write_id: int, body: bytes) -> None:
+        """Send a write request. The response is passed to the ``on_written`` callback."""
+        if self.is_open:
+            self._written.add(write_id)
+            self.send_frame(wire.WRITE, write_id, body)
+
+    def send_frame(self, kind: int, frame_id: int, body: bytes = b"") -> None:
+        """Queue a frame for sending, or drop it if the connection is closed."""
+        if self.is_open:
+            self._outbox.append(encode_frame(kind, frame_id, body))
+            self._flush_soon()
+            if kind not in _ACKNOWLEDGMENTS:
+                self._expect_data()
+
+    # State and closing
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection is established and not closing."""
+        return self._transport is not None and not self._why
+
+    @property
+    def has_pending_drain(self) -> bool:
+        """Whether a drain is waiting for its response on this connection."""
+        return self.is_open and bool(self._drains)
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether a response to a ping is overdue."""
+        return self._silent_s >= self._silent_pings * self.welcome.ping_ms / 1000
+
+    @property
+    def _silent_s(self) -> float:
+        return self._loop.time() - self._silent_since - self._idle_s
+
+    def decline_redirect(self) -> bool:
+        """Discard the recommendation of another node, and return True if there was one."""
+        if not self.redirect_address:
+            return False
+        self.redirect_address, self.is_going_away = "", False
+        return True
+
+    def was_only_slow(self) -> None:
+        """Double the time after which this node is considered unresponsive.
+
+        The channel calls this method when a node that seemed to be down starts responding again.
+        """
+        self._silent_pings *= 2
+
+    @property
+    def local_host(self) -> str:
+        """The local IP address of this connection, which is the default host of instances."""
+        host = self._local_address[0]
+        # Debian maps the host name to 127.0.1.1, so normalize it.
+        return "127.0.0.1" if host.startswith("127.") else host
+
+    def close(self, why: str = "closed by this client") -> None:
+        """Flush the queued frames and close the connection."""
+        if self.is_open:
+            assert self._transport is not None
+            self._flush()
+            self._why = why
+            self._expect_data()  # If the node never reads the queued frames, the deadline applies.
+            self._transport.close()
+
+    def abort(self, why: str) -> None:
+        if self._transport is not None:
+            self._why = self._why or why
+            self._transport.abort()
+
+    def drop_in_child(self, null: int) -> None:
+        """Release the socket in a forked child without affecting the parent's connection."""
+        if self._transport is not None:
+            os.dup2(null, self._transport.get_extra_info("socket").fileno(), inheritable=False)
+            self._why = "inherited from the parent process"
+
+    def wait_for_responses(self) -> "asyncio.Future[list[bytes | BaseException]]":
+        """Return a future that resolves when all pending requests have completed or failed."""
+        return asyncio.gather(*self._pending.values(), return_exceptions=True)
+
+    def retire(self, within_s: float) -> None:
+        """Close the connection after the outstanding responses arrive, or after ``within_s``."""
+        self._is_retiring = True
+        self._loop.call_later(within_s, self.close, "switched to another node")
+        self._close_if_retired()
+
+    # asyncio.Protocol callbacks
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._local_address = transport.get_extra_info("sockname")
+        _connections.add(self)
+
+    def data_received(self, data: bytes) -> None:
+        """Process every complete frame."""
+        self.last_contact_at = self._silent_since = self._loop.time()
+        self._expects_data = False
+        self.on_data()
+        try:
+            for frame in self._reader.feed(data):
+                self._take(*frame)
+        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            is_http = data.startswith(b"HTTP/")
+            self.abort(
+                _HTTP_PORT if is_http else with_cause("The server violated the protocol", error)
+            )
+
+    def pause_writing(self) -> None:
+        """Pause new requests, because the node is reading more slowly than the client writes."""
+        self._can_send.clear()
+
+    def resume_writing(self) -> None:
+        self._can_send.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all pending requests."""
+        self._why = self._why or (
+            failure_reason(exc)
+            if isinstance(exc, OSError)
+            else str(exc or "closed by the registry")
+        )
+        self._transport = None
+        if self._watchman is not None:
+            self._watchman.cancel()
+        self._can_send.set()
+        self._written.clear()
+        for future in list(self._pending.values()):
+            if not future.done():
+                future.set_exception(self._gone())
+        if not self.closed.done():
+            self.closed.set_result(self._why)
+
+    # Receiving
+
+    def _take(self, kind: int, frame_id: int, body: bytes) -> None:
+        if kind in _EVENTS:
+            self.on_event(kind, frame_id, body)
+        elif kind == wire.OUTCOMES and frame_id in self._written:
+            self._written.discard(frame_id)
+            self.on_written(self, kind, frame_id, body)
+            self._close_if_retired()
+        elif kind == wire.PING:
+            # Respond in this iteration, because another one would cost as much as the ping.
+            self._outbox.append(encode_frame(wire.PONG, frame_id, body))
+            self._flush()
+        elif kind == wire.GOING:
+            self.is_going_away = True
+            self.redirect_address = wire.decode_text(body) if body else ""
+            self.on_going()
+        elif kind == wire.NODES:
+            self.on_nodes(wire.decode_nodes(body))
+        elif kind == wire.MOVED:
+            self.on_moved()
+        elif kind == wire.SUPERSEDED:
+            self.on_superseded(wire.decode_holding(body))
+        elif kind == wire.FAULT:
+            self._fault(frame_id, body)
+        else:
+            future = self._pending.get(frame_id)
+            if future is not None and not future.done():
+                future.set_result(body)
+            self._close_if_retired()
+
+    def _fault(self, frame_id: int, body: bytes) -> None:
+        error = error_of(wire.decode_fault(body))
+        future = self._pending.get(frame_id)
+        if future is not None:
+            if not future.done():
+                future.set_exception(error)
+        elif frame_id in self._written:
+            self._written.discard(frame_id)
+            self.on_written(self, wire.FAULT, frame_id, body)
+        elif frame_id == 0:
+            self.abort(error.message)
+        else:
+            self.on_event(wire.FAULT, frame_id, body)
+        self._close_if_retired()
+
+    # Sending
+
+    def flush_soon(self, prepare: Callable[[], None]) -> None:
+        """Call ``prepare`` just before the next write, which then includes the frames it sends."""
+        self._prepare = prepare
+        self._flush_soon()
+
+    def _flush_soon(self) -> None:
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        prepare, self._prepare = self._prepare, _nothing
+        prepare()
+        self._is_flush_due = False
+        transport = self._transport
+        # uvloop rejects writes as soon as a transport fails, and calls connection_lost() later.
+        if self._outbox and transport is not None and not (self._why or transport.is_closing()):
+            self._last_sent_at = self._loop.time()
+            transport.write(b"".join(self._outbox))
+            if self._idle_s:
+                self._look_later()
+        self._outbox.clear()
+
+    # Liveness
+
+    def keep_alive(self) -> None:
+        """Start checking the node, at the intervals that it specified in the handshake."""
+        self._look_at = self._loop.time()
+        self._look()
+
+    def _look(self) -> None:
+        ping_s = self.welcome.ping_ms / 1000
+        now = self._loop.time()
+        # If this timer fired late, the process was stalled and may not have read the node's data
+        # yet. Don't count that delay against the node.
+        self._silent_since += now - self._look_at
+        silent_s = self._silent_s
+        if silent_s >= self.welcome.deadline_ms / 1000:
+            self.abort(f"no data received for {now - self.last_contact_at:.1f} s")
+            return
+        if self.is_silent:
+            self.on_silent()
+        is_busy = self._expects_data or self._pending or self._written
+        if not is_busy and not 0 < self.lease_ms < IDLE_LEASE_DEADLINES * self.welcome.deadline_ms:
+            self._idle_s = IDLE_PINGS * ping_s
+        # TCP delivers an earlier ping, and more pings would add load to a node that is too busy.
+        # Only a lease needs them, because the node may be alive although its responses are late.
+        is_pending = self._pinged_at > self.last_contact_at
+        is_lease_due = 0 < self.lease_ms / 1000 / wire.PINGS_PER_LEASE <= now - self._last_sent_at
+        if now >= self._ping_at and (is_lease_due or not is_pending):
+            self._pinged_at = now
+            self.send_frame(wire.PING, 0)
+        self._look_later()
+
+    @property
+    def _ping_at(self) -> float:
+        """The time at which one direction of the connection will have been silent for too long."""
+        quiet_since = min(self.last_contact_at, self._last_sent_at)
+        return quiet_since + self._idle_s + self.welcome.ping_ms / 1000
+
+    def _look_later(self) -> None:
+        if self._watchman is not None:
+            self._watchman.cancel()
+        soon = self._loop.time() + self.welcome.ping_ms / 2000
+        self._look_at = self._ping_at if self._idle_s else soon
+        self._watchman = self._loop.call_at(self._look_at, self._look)
+
+    def _expect_data(self) -> None:
+        """End idleness, so that the node's silence counts again."""
+        self._expects_data = True
+        if not self._idle_s:
+            return
+        now = self._loop.time()
+        stalled_s = max(0.0, now - self._look_at)
+        self._silent_since = min(self._silent_since + self._idle_s + stalled_s, now)
+        self._idle_s = 0.0
+        self._look_later()
+
+    # Helpers for closing
+
+    def _close_if_retired(self) -> None:
+        is_owed = not all(future.done() for future in self._pending.values())
+        if self._is_retiring and not (is_owed or self._written):
+            self.close("switched to another node")
+
+    def _gone(self) -> Unavailable:
+        why = self._why or "not connected"
+        if not hasattr(self, "welcome"):  # The callers of open_connection() add the address.
+            return Unavailable(why)
+        return Unavailable(with_cause(f"The connection to {self.address} is closed", why))
+
+
+@asynccontextmanager
+async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
+    """Apply a timeout that mostly excludes the time during which this process is stalled.
+
+    A process with thousands of clients, or on a busy machine, may read a response long after it
+    arrived. A plain timeout would then drop working connections, and reconnecting would add more
+    load. The timeout is therefore split into consecutive timers. If one timer fires late, the
+    remaining timers still run for their full duration.
+    """
+    loop = asyncio.get_running_loop()
+    step_s = timeout_s / TIMEOUT_STEPS
+    limit = asyncio.timeout(None)
+    timer: asyncio.TimerHandle
+
+    def step(left: int) -> None:
+        nonlocal timer
+        if left:
+            timer = loop.call_later(step_s, step, left - 1)
+        else:
+            limit.reschedule(loop.time())
+
+    timer = loop.call_later(step_s, step, TIMEOUT_STEPS - 1)
+    async with limit:
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+
+async def open_connection(address: Address, timeout_s: float, origin: ClientOrigin) -> Connection:
+    """Connect to a node and perform the handshake. The timeout excludes the name lookup.
+
+    Raises:
+        Unavailable: The connection failed. The message is only the cause, which callers
+            combine with the address.
+        WaypostError: The node rejected the handshake.
+    """
+    registry = None if origin.registry is None else origin.registry.present()
+    fingerprint = "" if registry is None else registry.fingerprint
+    jwt_file = None if registry is None else registry.jwt_file
+    connection = Connection(address, origin)
+    connection.registry = registry
+    tls_began = asyncio.Event()
+    if fingerprint:
+        timeout_s *= TLS_TIMEOUT_FACTOR
+    try:
+        addresses = await server_names().resolve(address.host)
+        async with _response_timeout(timeout_s):
+            await connect_to_node(connection, addresses, address.port, fingerprint, tls_began.set)
+            if jwt_file is None:
+                body = await _say_hello(connection, origin, registry.token if registry else "")
+            else:
+                body = await _log_in(connection, origin, jwt_file)
+        connection.welcome = wire.decode_welcome(body)
+    except TimeoutError:
+        is_connected = connection.is_open or tls_began.is_set()
+        what = "no handshake response" if is_connected else "no response"
+        connection.abort(why := f"{what} within {timeout_s:g} s")
+        raise (SlowHandshake if tls_began.is_set() else Unavailable)(why) from None
+    except OSError as error:
+        raise Unavailable(failure_reason(error)) from error
+    except UnicodeError as error:
+        raise Unavailable(f"invalid host name: {error}") from error
+    except msgspec.MsgspecError as error:
+        connection.abort(f"invalid handshake response: {error}")
+        raise Unavailable(f"invalid handshake response: {error}") from error
+    except BaseException:
+        connection.abort("connection attempt aborted")
+        raise
+    connection.keep_alive()
+    if jwt_file is not None:
+        origin.login.renew_on(connection, jwt_file)
+    return connection
+
+
+def _say_hello(connection: Connection, origin: ClientOrigin, token: str) -> asyncio.Future[bytes]:
+    """Start the handshake. A coroutine would put the token into the traceback of a refusal."""
+    hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token, traffic=True)
+    return connection.start_request(wire.HELLO, wire.encode(hello))
+
+
+async def _log_in(connection: Connection, origin: ClientOrigin, jwt_file: Path) -> bytes:
+    """Perform the handshake with the token of an earlier login, or else with a new token."""
+    # A login may need a quorum and the issuer, but an earlier token needs neither.
+    has_expired = False
+    if origin.login.token:
+        try:
+            return await _say_hello(connection, origin, origin.login.token)
+        except TokenExpired:
+            has_expired = True  # Keep the token, so that the next attempt notices a revocation.
+        except Unauthenticated:
+            origin.login.token = ""
+    try:
+        await origin.login.log_in(connection, jwt_file)
+    except Unavailable as error:
+        if has_expired and not isinstance(error, TokenExpired):
+            raise TokenExpired(
+                with_cause("The token has expired, and the login failed", error)
+            ) from None
+        raise
+    return await _say_hello(connection, origin, origin.login.token)
+
+
+def error_of(fault: wire.Fault) -> WaypostError:
+    """Convert an error response to an exception. Unknown error codes become ``WaypostError``."""
+    kind = ERRORS_BY_CODE.get(fault.code)
+    if kind is None:
+        return WaypostError(f"{fault.message} ({fault.code})")
+    if kind is Invalid:
+        return Invalid(fault.message, field=fault.field)
+    if kind is TooStale and fault.field:
+        return MissingSites(fault.message, fault.field)
+    if kind is Unauthenticated:
+        return Unauthenticated(fault.message, cluster=fault.field)
+    if kind is Overloaded:
+        return Overloaded(fault.message, retry_after=fault.retry_after)
+    return kind(fault.message)
+
+
+def _ignore(kind: int, frame_id: int, body: bytes) -> None:
+    """Discard a watch event. This is the default handler until a real handler is installed."""
+
+
+def _nobodys(connection: Connection, kind: int, write_id: int, body: bytes) -> None:
+    """Discard a write response. This is the default handler until a real handler is installed."""
+
+
+def _nothing() -> None:
+    """Do nothing."""
+
+
+_connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+
+
+def _let_go_in_child() -> None:
+    """Release the connections that a forked child inherited, without sending anything.
+
+    If the child kept the sockets open, the registry would not notice when the parent process dies.
+    Each socket's file descriptor is therefore redirected to /dev/null. This leaves the parent's
+    connection intact, and the child can still close the descriptor safely later.
+    """
+    null = os.open(os.devnull, os.O_RDWR)
+    for connection in list(_connections):
+        connection.drop_in_child(null)
+    os.close(null)
+
+
+after_fork(_let_go_in_child)

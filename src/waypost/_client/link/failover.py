@@ -1,0 +1,220 @@
+"""Chooses the next registry address to connect to, and the delay before the attempt.
+
+The first round tries every address without delay, and later attempts use exponential backoff. The
+connect timeout also grows with each round. Nodes respond slowly when all clients reconnect
+together, and a client that times out and retries only lengthens the queue. After a TLS
+handshake has timed out, the next attempt therefore gets the longest timeout.
+
+After a stable connection is lost, the next attempt is immediate. A connection that closes within
+``LIVED_MS`` counts as a failure, to avoid hammering a node that accepts and then drops connections.
+
+Addresses are shuffled so that clients spread over all nodes. Nodes that the registry advertises
+are added, so one configured address is enough. A node that it no longer advertises is tried last,
+because its machine may be gone. Configured addresses are never removed.
+
+Invariants: ``_at`` is the index of the next address, and ``_failures`` counts the failures since
+the last stable connection. This module reads no clock and uses an injected random source.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from waypost._client.link.backoff import Backoff
+from waypost._protocol.access.addresses import ADDRESSES_MAX, Address
+from waypost.errors import Unavailable, with_cause
+
+BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
+"""The backoff between reconnection attempts.
+
+The delay is capped so that clients reconnect within seconds even after a long outage.
+"""
+REFUSED_CAP_MS: Final = 5_000
+"""The longest delay after a node has refused the login.
+
+Such an attempt costs the node a TLS handshake, unlike an attempt that does not reach it.
+"""
+SEARCH_BACKOFF: Final = Backoff(base_ms=500, cap_ms=5_000)
+"""The backoff between the attempts of a connected client to find a node that has a quorum.
+
+Each attempt costs a TLS handshake. The cap is half of the default lease, which starts again when
+the other nodes regain their quorum.
+"""
+_HANDSHAKE_JITTER: Final = 0.2
+"""The random share of a delay between handshakes. Full jitter would double their rate."""
+LIVED_MS: Final = 1_000
+"""How long a connection must stay open to count as stable.
+
+A connection that closes sooner counts as a failed attempt, so the client backs off.
+"""
+TIMEOUT_DOUBLINGS: Final = 3
+"""The maximum number of times that the connect timeout is doubled.
+
+Without a limit, an unreachable node would delay the attempts on the other nodes for too long.
+"""
+
+
+class Attempt(msgspec.Struct, frozen=True, gc=False):
+    """The address and timing of the next connection attempt."""
+
+    address: Address
+    wait_ms: int
+    timeout_factor: int
+    """The factor by which to multiply the connect timeout."""
+
+
+class Failover:
+    """The order in which one client tries the addresses of a registry."""
+
+    __slots__ = (
+        "_at",
+        "_failures",
+        "_given",
+        "_hurry_ms",
+        "_order",
+        "_random",
+        "_was_busy",
+        "_was_refused",
+        "_whys",
+    )
+
+    def __init__(self, addresses: Sequence[Address], random: Callable[[], float]) -> None:
+        """Shuffle the addresses. ``random`` must return numbers in [0, 1)."""
+        self._random = random
+        self._given = frozenset(addresses)
+        self._order = _shuffled(addresses, random)
+        self._at = 0
+        self._failures = 0
+        self._was_busy = self._was_refused = False
+        self._whys: dict[Address, str] = {}
+        self._hurry_ms = REFUSED_CAP_MS
+
+    @property
+    def has_choice(self) -> bool:
+        """Whether there is more than one address."""
+        return len(self._order) > 1
+
+    @property
+    def has_tried_all(self) -> bool:
+        """Whether every address has failed since the last stable connection."""
+        return self._failures >= len(self._order)
+
+    @property
+    def others(self) -> list[Address]:
+        """All addresses in the order in which they will be tried."""
+        return self._order[self._at :] + self._order[: self._at]
+
+    def hurry(self, within_ms: int) -> None:
+        """Cap the backoff at ``within_ms``, so that the client reconnects before its lease ends."""
+        self._hurry_ms = min(self._hurry_ms, within_ms)
+
+    def learn(self, nodes: Sequence[Address]) -> list[Address]:
+        """Update the list of advertised nodes, and return the newly added addresses."""
+        at, *others = self.others
+        fresh = [node for node in dict.fromkeys(nodes) if node not in self._order]
+        wanted = self._given.union(nodes)
+        first = _shuffled([each for each in others if each in wanted] + fresh, self._random)
+        last = [each for each in others if each not in wanted]
+        self._order, self._at = [at, *first, *last[: max(0, ADDRESSES_MAX - 1 - len(first))]], 0
+        return fresh
+
+    def next(self) -> Attempt:
+        """Return the next connection attempt."""
+        count = len(self._order)
+        cap_ms, jitter = BACKOFF.cap_ms, self._random()
+        if self._was_refused:
+            cap_ms, jitter = REFUSED_CAP_MS, _narrow(jitter)
+        backoff = msgspec.structs.replace(BACKOFF, cap_ms=min(cap_ms, self._hurry_ms))
+        wait_ms = backoff.wait_ms(self._failures - count + 1, jitter)
+        doublings = TIMEOUT_DOUBLINGS if self._was_busy else self._failures // count
+        timeout_factor = 1 << min(doublings, TIMEOUT_DOUBLINGS)
+        return Attempt(self._order[self._at], wait_ms, timeout_factor)
+
+    def failed(
+        self, address: Address, why: str, *, is_busy: bool = False, is_refused: bool = False
+    ) -> None:
+        """Record a failed connection attempt.
+
+        ``is_busy`` means that its handshake timed out, and ``is_refused`` that its login failed.
+        """
+        self._was_refused = is_refused
+        self._was_busy |= is_busy
+        self._failures += 1
+        self._whys[address] = why
+        self._leave(address)
+
+    def lost(self, address: Address, why: str, lived_ms: int) -> None:
+        """Record that a connection was lost after ``lived_ms`` milliseconds."""
+        if lived_ms >= LIVED_MS:
+            self._failures, self._was_busy = 0, False
+            self._whys.clear()
+            self._whys[address] = why
+            self._leave(address)
+        else:
+            self.failed(address, why)
+
+    def start_over(self) -> None:
+        """Begin a new first round, because the failures before a pause say little about now."""
+        self._failures = 0
+
+    def skip(self) -> None:
+        """Move on to the next address without counting a failure."""
+        self._leave(self._order[self._at])
+
+    def moved(self, address: Address) -> None:
+        """Record that the client is now connected to this address."""
+        if address not in self._order:
+            self._order.append(address)
+        self._at = self._order.index(address)
+
+    @property
+    def whys(self) -> Mapping[Address, str]:
+        """The latest failure reason for each address that has failed."""
+        return self._whys
+
+    def _leave(self, address: Address) -> None:
+        if self._order[self._at] == address:
+            self._at = (self._at + 1) % len(self._order)
+
+
+def search_wait_ms(failures: int, lease_ms: int, random: float) -> int:
+    """Return the delay before the next search for a node. ``lease_ms`` is 0 without a session."""
+    wait_ms = SEARCH_BACKOFF.wait_ms(failures, jitter=1)
+    return int(min(wait_ms, lease_ms / 2 or wait_ms) * _narrow(random))
+
+
+def _narrow(random: float) -> float:
+    return 1 - _HANDSHAKE_JITTER * (1 - random)
+
+
+def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:
+    """Build an error message that groups the failed addresses by failure reason."""
+    addresses: dict[str, list[str]] = {}
+    for address, why in whys.items():
+        addresses.setdefault(why, []).append(str(address))
+    return " ".join(
+        with_cause(f"{problem} at {', '.join(group)}", why) for why, group in addresses.items()
+    )
+
+
+def unreachable(whys: Mapping[Address, str]) -> Unavailable:
+    """Build the error for a registry that did not accept a connection at any address."""
+    message = describe_failures("Could not connect to the registry", whys)
+    # A failure reason that ends with a period was sent by a running server and already suggests a
+    # fix. Add the general advice only if there is no such reason.
+    if not any(why.endswith(".") for why in whys.values()):
+        message = (
+            f"{message or 'The registry has not responded yet.'} Check that 'waypost serve' "
+            "is running, and that the address is correct. You can set it in $WAYPOST."
+        )
+    return Unavailable(message)
+
+
+def _shuffled(addresses: Sequence[Address], random: Callable[[], float]) -> list[Address]:
+    """Return the addresses in random order, using the Fisher-Yates shuffle."""
+    order = list(addresses)
+    for end in range(len(order) - 1, 0, -1):
+        other = int(random() * (end + 1))
+        order[end], order[other] = order[other], order[end]
+    return order

@@ -1,0 +1,95 @@
+"""Log in with the JWT in a file, and renew the resulting token before it expires."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from typing import Final, Protocol
+
+import msgspec
+
+from waypost._os.concealed import clearing_locals
+from waypost._os.rng import random
+from waypost._os.safe_logging import SafeLogger
+from waypost._os.tasks import start_task
+from waypost._protocol.access.credentials import (
+    RENEWAL_GRACE_MS,
+    validate_jwt_size,
+    without_misplaced_secret,
+)
+from waypost._protocol.native import wire
+from waypost.errors import Unauthenticated, WaypostError
+
+log = SafeLogger("waypost.client")
+
+RETRY_MIN_S: Final = 0.5
+"""The shortest delay between renewals. Attempts become more frequent as the expiry approaches."""
+
+
+class UnreadableJwt(Unauthenticated):
+    """The file has no JWT at the moment. The registry has not refused anything."""
+
+
+class LoginConnection(Protocol):
+    """The subset of the ``Connection`` interface that ``Login`` needs."""
+
+    closed: asyncio.Future[str]
+
+    def start_request(self, kind: int, body: bytes = b"") -> asyncio.Future[bytes]:
+        """Send a request, and return a future for the response body."""
+        ...
+
+
+class Login:
+    """The token that a client has received for its JWT."""
+
+    __slots__ = ("_ends_at", "_renewals", "token")
+
+    def __init__(self) -> None:
+        self.token = ""
+        self._ends_at = 0.0
+        self._renewals: set[asyncio.Task[None]] = set()
+
+    async def log_in(self, connection: LoginConnection, file: Path) -> None:
+        """Exchange the file's current JWT for a token. The node must already be verified."""
+        with clearing_locals():
+            response = connection.start_request(wire.LOGIN, wire.encode(_read_jwt(file)))
+        issued = wire.decode_login_token(await response)
+        self.token = issued.token
+        self._ends_at = asyncio.get_running_loop().time() + issued.left_ms / 1000
+
+    def renew_on(self, connection: LoginConnection, file: Path) -> None:
+        """Renew the connection's token until the connection closes."""
+        task = start_task("login", partial(self._renew, connection, file))
+        self._renewals.add(task)
+        task.add_done_callback(self._renewals.discard)
+        connection.closed.add_done_callback(lambda _: task.cancel())
+
+    async def _renew(self, connection: LoginConnection, file: Path) -> None:
+        loop, ends_at = asyncio.get_running_loop(), self._ends_at
+        while True:
+            left_s = ends_at - loop.time()
+            if left_s < 0:  # The node has no quorum, or it would have closed the connection.
+                left_s = min(-left_s, RENEWAL_GRACE_MS / 1000)
+            # The jitter keeps replicas, which share a token, from renewing at the same moment.
+            wait_s = max(RETRY_MIN_S, left_s * (0.3 + 0.2 * random()))
+            await asyncio.sleep(wait_s)
+            try:
+                async with asyncio.timeout(max(wait_s, wire.DEADLINE_MS / 1000)):
+                    await self.log_in(connection, file)
+                ends_at = self._ends_at
+            except (WaypostError, TimeoutError, msgspec.MsgspecError) as error:
+                log.warning("Cannot renew the login with %s. %s", file, error)
+
+
+def _read_jwt(file: Path) -> str:
+    try:
+        text = file.read_text().strip()
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "not a text file"
+    else:
+        if text.count(".") == 2:
+            validate_jwt_size(text)  # The node would refuse the frame without naming the JWT.
+            return text
+        why = "not a JWT"
+    path = without_misplaced_secret(str(file))
+    raise UnreadableJwt(f"The JWT in {path} cannot be read ({why}). Check the path after 'jwt:'.")

@@ -1,0 +1,83 @@
+"""Opens the transport to a node, using TLS 1.3 if the connection string has a fingerprint.
+
+A client with a fingerprint only communicates with nodes of that registry. It never falls back to
+plaintext, regardless of the server's response.
+"""
+
+import asyncio
+import ssl
+from collections.abc import Callable, Sequence
+from functools import cache
+
+from waypost._net.host_names import connect_to_any
+from waypost._net.tls import TlsTransport
+from waypost.errors import Unavailable
+
+
+class WrongRegistry(Unavailable):
+    """The node's certificate does not match the fingerprint of the connection string."""
+
+
+class SlowHandshake(Unavailable):
+    """The node accepted a TLS connection, but is too busy for the handshake, or hangs."""
+
+
+async def connect_to_node(
+    protocol: asyncio.Protocol,
+    addresses: Sequence[str],
+    port: int,
+    fingerprint: str = "",
+    on_handshake: Callable[[], None] = lambda: None,
+) -> None:
+    """Connect to a node's IP address, and verify its certificate if a fingerprint is given.
+
+    ``on_handshake`` is called when the node has accepted the connection and TLS begins.
+
+    Raises:
+        OSError: The connection failed.
+        Unavailable: TLS or the verification failed.
+    """
+    if not fingerprint:
+        await connect_to_any(protocol, addresses, port)
+        return
+    # Import this module lazily, because a client without TLS does not need cryptography.
+    try:
+        from waypost._protocol.access.verify_node import check_node
+    except ImportError as error:
+        raise Unavailable(
+            f"Cannot verify the node's certificate ({error}). Reinstall the cryptography package."
+        ) from error
+
+    tls = TlsTransport(_context(), fingerprint)  # Send the expected fingerprint through SNI.
+    try:
+        tcp = await connect_to_any(tls, addresses, port)
+    except BaseException:
+        tls.handshake.cancel()
+        raise
+    try:
+        on_handshake()
+        check_node(await tls.handshake, fingerprint)
+        tls.start(protocol)
+    except (ssl.SSLError, ConnectionResetError) as error:
+        why = getattr(error, "reason", "") or str(error) or "connection closed"
+        raise Unavailable(
+            f"The connection string has a fingerprint, but the TLS handshake failed ({why}). "
+            "Check that the address belongs to this registry and that the node has a cluster "
+            "secret."
+        ) from error
+    except BaseException as error:
+        tcp.abort()
+        if isinstance(error, Unavailable):
+            raise WrongRegistry(error.message) from None
+        raise
+
+
+@cache
+def _context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # Require TLS 1.3, in which the server always proves possession of its private key.
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    # Skip the standard verification, because check_node verifies the certificate afterward.
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_ecdh_curve("prime256v1")  # P-256 can be 5x faster than X25519 in OpenSSL 3.0.
+    return context

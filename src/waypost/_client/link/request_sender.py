@@ -1,0 +1,185 @@
+"""Sends idempotent requests, and retries them after temporary failures.
+
+This covers reads and drains. Writes that must be applied exactly once go through ``write_sender``.
+If the registry has several nodes, retries alternate between the current node and another node.
+
+Retries are limited both by the request's deadline and by a retry budget that all requests share.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from waypost._client.link.backoff import Backoff
+from waypost._client.link.channel import Channel
+from waypost._client.link.connection import Connection
+from waypost._client.link.failover import describe_failures
+from waypost._os.client_thread import CLOSED
+from waypost._os.rng import random
+from waypost._protocol.access.addresses import Address
+from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.native import wire
+from waypost.errors import Overloaded, TimedOut, Unavailable
+
+BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)
+"""The backoff between retries. The first retry is immediate.
+
+The delays are short so that many attempts fit within the request timeout.
+"""
+EARNED_PER_REQUEST: Final = 0.2
+"""The number of tokens that each request adds to the retry budget.
+
+This limits the extra load from retries to 20%, as in Finagle.
+"""
+TOKENS_MAX: Final = 30.0
+"""The maximum number of tokens in the retry budget.
+
+Each retry costs one token, so this value limits the burst of retries after a quiet period.
+"""
+TOKENS_PER_S: Final = 3.0
+"""The number of tokens that are added to the retry budget every second.
+
+This steady refill allows retries even if the client sends few requests.
+"""
+
+
+class RetryBudget:
+    """A token bucket that limits a client's retries, modeled on Finagle's ``RetryBudget``.
+
+    Each request earns a fraction of a token, and each retry costs one token, so retries cannot
+    multiply the load on a struggling registry. Times are in milliseconds on any monotonic clock.
+
+    Invariant: ``0 <= _tokens <= TOKENS_MAX``.
+    """
+
+    __slots__ = ("_at_ms", "_tokens")
+
+    def __init__(self, now_ms: int) -> None:
+        self._tokens = TOKENS_MAX
+        self._at_ms = now_ms
+
+    def earn(self, now_ms: int) -> None:
+        """Add tokens to the budget for a new request. Retries do not earn tokens."""
+        self._refill(now_ms)
+        self._tokens = min(TOKENS_MAX, self._tokens + EARNED_PER_REQUEST)
+
+    def spend(self, now_ms: int) -> bool:
+        """Try to consume a token for one retry. Return False if no token is available."""
+        self._refill(now_ms)
+        if self._tokens < 1:
+            return False
+        self._tokens -= 1
+        return True
+
+    def _refill(self, now_ms: int) -> None:
+        passed_ms = max(0, now_ms - self._at_ms)
+        self._at_ms = max(self._at_ms, now_ms)
+        self._tokens = min(TOKENS_MAX, self._tokens + passed_ms / 1000 * TOKENS_PER_S)
+
+
+class RequestSender:
+    """Sends the requests of one client over its channel."""
+
+    def __init__(self, channel: Channel, timeout_s: float) -> None:
+        self._channel = channel
+        self._timeout_s = timeout_s
+        self._budget = RetryBudget(_now_ms())
+        self._is_closed = False
+
+    def close(self) -> None:
+        self._is_closed = True
+
+    def check_open(self) -> None:
+        """Raise ``Unavailable`` if the client is closed."""
+        if self._is_closed:
+            raise Unavailable(CLOSED)
+
+    async def send(
+        self,
+        kind: int,
+        request: Callable[[], object] | None = None,
+        *,
+        connect: Callable[[], Awaitable[Connection]] | None = None,
+        more_s: float = 0.0,
+    ) -> bytes:
+        """Send a request, retrying if necessary, and return the response body.
+
+        Args:
+            kind: The frame kind.
+            request: A function that builds the request for each attempt, or None for an empty body.
+            connect: A function that waits for a connection while there is none. By default, the
+                request waits until its timeout.
+            more_s: Extra time to allow on top of the client's timeout, in seconds.
+        """
+        timeout_s = self._timeout_s + more_s
+        self.check_open()
+        self._budget.earn(_now_ms())
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        tried: list[tuple[Address, str]] = []
+        refused: Unavailable | None = None
+        refused_by: Connection | None = None
+        try:
+            async with asyncio.timeout_at(deadline):
+                while True:
+                    connection = self._channel.connection
+                    if connection is None:
+                        connection = await (connect or self._channel.connected)()
+                    try:
+                        if connection is not refused_by or not self._channel.has_choice:
+                            refused_by = connection
+                            return await connection.request(kind, _encoded(request))
+                        refused_by = None
+                        return await self._send_to_other_node(connection, kind, request)
+                    except MissingSites:
+                        raise  # A link stays down for longer than the retries would take.
+                    except Unavailable as error:
+                        refused = error
+                        tried.append((connection.address, error.message))
+                        wait_s = BACKOFF.wait_ms(len(tried) - 1, random(), error) / 1000
+                        is_too_late = loop.time() + wait_s >= deadline
+                        # Don't charge the retry budget if the connection was lost. Such a retry
+                        # happens only once per reconnect, so it cannot multiply the load.
+                        may_retry = not connection.is_open or self._budget.spend(_now_ms())
+                        if is_too_late or not may_retry:
+                            if len(tried) > 1:
+                                raise _after(tried, error) from error
+                            raise
+                        await asyncio.sleep(wait_s)
+        except TimeoutError:
+            if refused is not None:
+                raise _after(tried, refused) from None
+            raise TimedOut(
+                f"The registry did not respond within {timeout_s:g} s. Try again, or increase the "
+                "timeout."
+            ) from None
+
+    async def _send_to_other_node(
+        self, than: Connection, kind: int, request: Callable[[], object] | None
+    ) -> bytes:
+        other = await self._channel.elsewhere(than)
+        try:
+            return await other.request(kind, _encoded(request))
+        finally:
+            other.abort("request completed")
+            await other.closed
+
+
+def _encoded(request: Callable[[], object] | None) -> bytes:
+    return b"" if request is None else wire.encode(request())
+
+
+def _after(tried: list[tuple[Address, str]], error: Unavailable) -> Unavailable:
+    """Return a copy of the error whose message lists the failed attempts."""
+    addresses = ", ".join(dict.fromkeys(str(address) for address, _ in tried))
+    others = {address: why for address, why in tried if why != error.message}
+    earlier = describe_failures("An earlier attempt failed", others)
+    message = f"{error.message} Tried {len(tried)} times at {addresses}. {earlier}".rstrip()
+    if isinstance(error, Overloaded):
+        return Overloaded(message, retry_after=error.retry_after)
+    return type(error)(message)
+
+
+def _now_ms() -> int:
+    return time.monotonic_ns() // 1_000_000

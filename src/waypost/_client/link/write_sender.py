@@ -1,0 +1,351 @@
+"""Sends writes, and retries them until their outcome is known.
+
+Commands from one event loop iteration are batched into one frame. A batch is resent with backoff
+after a temporary error, and on the next connection after a disconnect. Retries stop when a response
+or a permanent error arrives, when all callers have stopped waiting, or when the batch is so old
+that the registry might no longer recognize it as a duplicate.
+
+Nothing is sent before ``open``, because a write that refers to a session must follow the request
+that attaches the session.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, Generic, TypeAlias, TypeVar
+
+import msgspec
+
+from waypost._client.link.backoff import Retry
+from waypost._client.link.channel import Channel
+from waypost._client.link.connection import Connection, error_of
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import ClientCommand, Outcome, cost_of
+from waypost._protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
+from waypost.errors import (
+    Invalid,
+    Overloaded,
+    ProtocolViolation,
+    TimedOut,
+    Unavailable,
+    WaypostError,
+)
+from waypost.model import Revision
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
+
+_HEAD_BYTES: Final = 16
+"""The number of bytes reserved for the frame header and array header in a batch."""
+_UNKNOWN_OUTCOME: Final = (
+    "The write may still be applied, so check the current state before retrying."
+)
+_T = TypeVar("_T")
+
+
+class WriteBatch(Generic[_T]):
+    """A group of commands that are sent in one WRITE frame with a fixed id.
+
+    If the response is lost, the batch is resent unchanged with the same id, possibly on another
+    connection. The registry applies it once and replays the original response.
+    """
+
+    __slots__ = ("body", "id", "is_doubtful", "number", "sent_at", "tags")
+
+    def __init__(self, number: int, batch_id: int, body: bytes, tags: list[_T]) -> None:
+        self.number = number
+        """The sequence number of this batch, starting at 0."""
+        self.id = batch_id
+        self.body = body
+        self.tags = tags
+        self.is_doubtful = False
+        """Whether the registry may already have applied the batch."""
+        self.sent_at = 0.0
+        """The event loop's time when the batch was first sent."""
+
+
+class WriteWindow(Generic[_T]):
+    """A sliding window of queued commands and unacknowledged batches.
+
+    The registry deduplicates only the last ``WRITES_PER_CLIENT`` writes of a client. The window
+    therefore stops creating batches when the oldest unacknowledged batch would fall out of that
+    range. Further commands are queued, and form a larger batch once there is room.
+
+    Invariants: ``_in_flight`` is ordered by id, and at most ``WRITES_PER_CLIENT`` batches have been
+    created starting with its first entry. Each command has an opaque tag that the owner uses to
+    deliver the response. This class performs no I/O.
+    """
+
+    __slots__ = ("_in_flight", "_made", "_next_id", "_waiting")
+
+    def __init__(self, next_id: Callable[[], int]) -> None:
+        self._next_id = next_id
+        self._waiting: list[tuple[bytes, _T, int]] = []
+        self._in_flight: dict[int, WriteBatch[_T]] = {}
+        self._made = 0
+
+    def __len__(self) -> int:
+        """Return the number of unacknowledged batches."""
+        return len(self._in_flight)
+
+    @property
+    def in_flight(self) -> list[WriteBatch[_T]]:
+        """The unacknowledged batches, oldest first."""
+        return list(self._in_flight.values())
+
+    @property
+    def tags(self) -> list[_T]:
+        """The tags of all unacknowledged commands, both sent and queued."""
+        sent = [tag for batch in self._in_flight.values() for tag in batch.tags]
+        return sent + [tag for _, tag, _ in self._waiting]
+
+    def put(self, command: bytes, tag: _T, cost: int = 1) -> None:
+        """Queue an encoded command, with the result of ``cost_of`` for it."""
+        self._waiting.append((command, tag, cost))
+
+    def find(self, batch_id: int) -> WriteBatch[_T] | None:
+        """Return the unacknowledged batch with this id, or None."""
+        return self._in_flight.get(batch_id)
+
+    def take(self) -> list[WriteBatch[_T]]:
+        """Pack queued commands into batches, as far as the window allows, and return them."""
+        taken: list[WriteBatch[_T]] = []
+        waiting, at = self._waiting, 0
+        while at < len(waiting) and self._has_room():
+            end = _end_of_batch(waiting, at)
+            body = wire.encode([msgspec.Raw(command) for command, _, _ in waiting[at:end]])
+            tags = [tag for _, tag, _ in waiting[at:end]]
+            batch = WriteBatch(self._made, self._next_id(), body, tags)
+            self._made += 1
+            self._in_flight[batch.id] = batch
+            taken.append(batch)
+            at = end
+        del waiting[:at]
+        return taken
+
+    def completed(self, batch: WriteBatch[_T]) -> None:
+        """Remove a batch that no longer needs to be retried."""
+        del self._in_flight[batch.id]
+
+    def forget(self, is_wanted: Callable[[_T], bool]) -> None:
+        """Drop queued commands and in-flight batches for which no caller is waiting anymore."""
+        self._waiting = [each for each in self._waiting if is_wanted(each[1])]
+        for batch in self.in_flight:
+            if not any(map(is_wanted, batch.tags)):
+                del self._in_flight[batch.id]
+
+    def _has_room(self) -> bool:
+        if not self._in_flight:
+            return True
+        oldest = next(iter(self._in_flight.values()))
+        return self._made - oldest.number < WRITES_PER_CLIENT
+
+
+def _end_of_batch(waiting: list[tuple[bytes, _T, int]], start: int) -> int:
+    size, cost = _HEAD_BYTES, 0
+    for end in range(start, len(waiting)):
+        size += len(waiting[end][0])
+        cost += waiting[end][2]
+        if (size > REQUEST_BYTES_MAX or cost > COMMANDS_PER_WRITE_MAX) and end > start:
+            return end
+    return len(waiting)
+
+
+class Written(msgspec.Struct, frozen=True, gc=False):
+    """The outcome of one command, and the revision of its write."""
+
+    revision: Revision
+    outcome: Outcome
+
+
+_Batch: TypeAlias = "WriteBatch[asyncio.Future[Written]]"
+
+
+class WriteSender:
+    """Sends the writes of one client, across reconnects."""
+
+    def __init__(self, channel: Channel) -> None:
+        self.on_unattached: Callable[[], None] = _nothing
+        """The callback to invoke when a write fails because the session is not attached."""
+        self.retry = Retry(self._resend_refused, channel.leave)
+        self._channel = channel
+        self._window: WriteWindow[asyncio.Future[Written]] = WriteWindow(channel.identity.next_id)
+        self._connection: Connection | None = None
+        self._is_open = False
+        self._refused: dict[int, _Batch] = {}
+        """The batches that failed temporarily and are waiting for a retry."""
+        self._loop = asyncio.get_running_loop()
+
+    # Submitting commands
+
+    def enqueue(self, command: ClientCommand) -> "asyncio.Future[Written]":
+        """Queue a command for the next batch, and return a future for its outcome."""
+        future: asyncio.Future[Written] = self._loop.create_future()
+        self._window.put(wire.encode(command), future, cost_of(command))
+        self._flush_soon()
+        return future
+
+    async def write(self, command: ClientCommand, timeout_s: float) -> Written:
+        """Send a command and return its outcome.
+
+        If ``TimedOut`` is raised, the registry may still apply the command later.
+        """
+        deadline = self._loop.time() + timeout_s
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._channel.connected()
+        except TimeoutError:
+            raise self._channel.unavailable() from None
+        future = self.enqueue(command)
+        try:
+            async with asyncio.timeout_at(deadline):
+                # Shield the future from cancellation by the timeout. Canceling the future could
+                # remove the write from the send window before ``_why_not`` has inspected it to
+                # build the error message.
+                return await asyncio.shield(future)
+        except TimeoutError:
+            raise self._why_not(future, timeout_s) from None
+        finally:
+            if future.cancel():
+                self._window.forget(_is_pending)
+                self._flush_soon()  # Dropping the write may have made room for queued commands.
+
+    def close(self) -> None:
+        """Stop sending, and fail all pending commands."""
+        self.disconnected()
+        error = Unavailable("The client was closed before the registry responded.")
+        _fail(self._window.tags, error)
+
+    # Connection events
+
+    def connected(self, connection: Connection) -> None:
+        """Switch to a new connection. No writes are sent on it until ``open`` is called."""
+        self.disconnected()
+        self._connection = connection
+        connection.on_written = self._take
+
+    def open(self) -> None:
+        """Resend the unacknowledged batches, and then start sending new commands."""
+        if self._is_open or self._connection is None:
+            return
+        self._is_open = True
+        self._window.forget(_is_pending)
+        for batch in self._window.in_flight:
+            self._resend(batch)
+        self._flush()
+
+    def disconnected(self) -> None:
+        """Stop sending, and record that the in-flight batches may already have been applied."""
+        self._shut()
+        self._connection = None
+
+    def _shut(self) -> None:
+        for batch in self._window.in_flight:
+            batch.is_doubtful = batch.is_doubtful or batch.id not in self._refused
+        self._is_open = False
+        self._refused.clear()
+        self.retry.cancel()
+
+    # Sending
+
+    def _flush_soon(self) -> None:
+        if self._is_open and self._connection is not None:
+            self._connection.flush_soon(self._flush)
+
+    def _flush(self) -> None:
+        if self._is_open:
+            for batch in self._window.take():
+                batch.sent_at = self._loop.time()
+                self._send_batch(batch)
+
+    def _send_batch(self, batch: _Batch) -> None:
+        assert self._connection is not None
+        self._connection.send_write(batch.id, batch.body)
+
+    # Receiving
+
+    def _take(self, connection: Connection, kind: int, batch_id: int, body: bytes) -> None:
+        """Handle the response to a write."""
+        batch = self._window.find(batch_id)
+        if batch is None:
+            return  # The batch was already acknowledged or abandoned.
+        if kind == wire.OUTCOMES:
+            self.retry.succeeded()
+            self._settle(batch, provider_wire.decode_outcomes(body))
+        elif connection is self._connection:  # Ignore errors from earlier connections.
+            self._failed(batch, error_of(wire.decode_fault(body)))
+
+    def _settle(self, batch: _Batch, outcomes: provider_wire.Outcomes) -> None:
+        self._done(batch)
+        self._channel.saw(outcomes.revision)
+        if len(batch.tags) != len(outcomes.outcomes):
+            error = ProtocolViolation(
+                f"The registry returned {len(outcomes.outcomes)} outcomes for a write of "
+                f"{len(batch.tags)} commands."
+            )
+            _fail(batch.tags, error)
+            raise error
+        for future, outcome in zip(batch.tags, outcomes.outcomes, strict=True):
+            if not future.done():
+                future.set_result(Written(outcomes.revision, outcome))
+
+    def _failed(self, batch: _Batch, error: WaypostError) -> None:
+        if isinstance(error, Invalid) and error.field == "session":
+            self._shut()  # Stop sending until the session is attached again.
+            self.on_unattached()
+        elif not error.retryable:
+            self._give_up(batch, error)
+        else:
+            batch.is_doubtful = batch.is_doubtful or isinstance(error, TimedOut)
+            self._refused[batch.id] = batch
+            self.retry.later(error)
+
+    def _give_up(self, batch: _Batch, error: WaypostError) -> None:
+        self._done(batch)
+        _fail(batch.tags, error)
+
+    def _done(self, batch: _Batch) -> None:
+        self._window.completed(batch)
+        self._refused.pop(batch.id, None)
+        self._flush_soon()
+
+    # Retries
+
+    def _resend(self, batch: _Batch) -> None:
+        if batch.is_doubtful and self._loop.time() - batch.sent_at > RESEND_MAX_S:
+            message = f"The registry did not respond within {RESEND_MAX_S} s. {_UNKNOWN_OUTCOME}"
+            self._give_up(batch, TimedOut(message))
+        else:
+            self._send_batch(batch)
+
+    def _resend_refused(self) -> None:
+        refused, self._refused = self._refused, {}
+        self._window.forget(_is_pending)
+        for batch in refused.values():
+            if self._window.find(batch.id) is batch:
+                self._resend(batch)
+        self._flush()
+
+    def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
+        batch = next((each for each in self._window.in_flight if future in each.tags), None)
+        is_undone = batch is None or (batch.id in self._refused and not batch.is_doubtful)
+        error = self.retry.error
+        if error is None:
+            message = f"The registry did not respond within {timeout_s:g} s."
+        else:
+            message = f"{error} Tried {self.retry.failures} times in {timeout_s:g} s."
+        if isinstance(error, Overloaded) and is_undone:
+            return Overloaded(message, retry_after=error.retry_after)
+        if is_undone:
+            return (type(error) if isinstance(error, Unavailable) else Unavailable)(message)
+        return TimedOut(f"{message} {_UNKNOWN_OUTCOME}")
+
+
+def _fail(futures: "list[asyncio.Future[Written]]", error: WaypostError) -> None:
+    for future in filter(_is_pending, futures):
+        future.set_exception(error)
+
+
+def _is_pending(future: "asyncio.Future[Written]") -> bool:
+    return not future.done()
+
+
+def _nothing() -> None:
+    """Do nothing."""

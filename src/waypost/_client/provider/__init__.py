@@ -1,0 +1,5 @@
+"""Registers instances and keeps them registered.
+
+``session`` sends the commands that ``desired_state`` computes without I/O. ``registration`` is the
+handle that a program gets.
+"""

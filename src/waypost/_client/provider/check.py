@@ -1,0 +1,178 @@
+"""Health check settings for providers, and their conversion to the registry's format.
+
+A target can be relative to the instance, such as a path or a port. It is completed once the
+instance's host is known. This module performs no I/O.
+"""
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._client.settings.arguments import tuple_of
+from waypost._net.host_port import url_host
+from waypost._protocol import health_checks
+from waypost._protocol.calls.destinations import WantedPort, destination_of, full_host_of, host_of
+from waypost._protocol.mcp_a2a.keys import FIRST_KEYS
+from waypost.errors import Invalid
+from waypost.model import Instance
+
+CheckDefinition = health_checks.Check
+"""A check as the registry stores it, with a complete target and times in milliseconds."""
+
+
+class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, gc=False):
+    """A health check that the registry runs against an instance.
+
+    Set exactly one of ``http``, ``tcp``, ``grpc`` and ``mcp``, as in ``Check(http="/health")``,
+    ``Check(tcp=True)`` or ``Check(grpc="/orders", interval=5)``. A target without a host uses
+    the same port and ``Host`` as a call by name. With TLS, it verifies the name ``NAME.waypost``.
+
+    Attributes:
+        http: The URL to request. "/path" uses the instance's host and port, and ":port/path" uses
+            its host.
+        tcp: The "host:port" to connect to. True uses the instance's host and port, and ":port" uses
+            its host.
+        grpc: The target of a gRPC health check, as "host:port" or "host:port/service". True and
+            "/service" use the instance's host and port, and ":port/service" uses its host.
+        mcp: The URL of an MCP endpoint to probe, in the same forms as ``http``.
+        interval: The time between probes, in seconds.
+        timeout: The time limit for a probe, in seconds. The default, 0, uses 10 seconds or the
+            interval, whichever is shorter. An explicit timeout may exceed the interval.
+        method: The method of an HTTP probe.
+        headers: The request headers of an HTTP probe.
+        body: The request body of an HTTP probe.
+        tls: Whether to use TLS for ``tcp``, ``grpc`` and relative URLs. The last two also use it
+            if they name no port and the instance declares TLS.
+        tls_skip_verify: Whether to skip verification of the server's certificate.
+        follow_redirects: Whether an HTTP probe follows redirects. If False, a redirect counts as a
+            failure.
+        up_after: The number of consecutive successes after which the check passes again.
+        down_after: The number of consecutive failures after which the check is critical.
+        deregister_after: How long the check may be critical before the instance is deregistered, in
+            seconds. The default, 0, never deregisters it.
+        id: The id of the check within the instance. Defaults to the kind of check, with a number
+            added to duplicates, as in "http" and "http-2".
+    """
+
+    http: str = ""
+    tcp: str | bool = False
+    grpc: str | bool = False
+    mcp: str = ""
+    interval: float = health_checks.INTERVAL_MS_DEFAULT / 1000
+    timeout: float = 0.0
+    method: str = "GET"
+    headers: dict[str, str] = {}
+    body: str = ""
+    tls: bool = False
+    tls_skip_verify: bool = False
+    follow_redirects: bool = True
+    up_after: int = 2
+    down_after: int = 2
+    deregister_after: float = 0.0
+    id: str = ""
+
+
+def checks_for(
+    instance: Instance, given: Sequence[Check] | None, name: str = ""
+) -> tuple[health_checks.Check, ...] | None:
+    """Return the checks to register for an instance, or None to keep its existing checks.
+
+    ``name`` is the service's name without the default namespace, as its consumers write it.
+
+    Raises:
+        Invalid: A check is invalid.
+    """
+    checks = None
+    if given is not None:
+        checks = complete_checks(given, replace(instance, service=name or instance.service))
+    if FIRST_KEYS.isdisjoint(instance.meta):
+        return checks
+    from waypost._protocol.mcp_a2a.descriptions import with_protocol_checks
+
+    return with_protocol_checks(instance, checks)
+
+
+def complete_checks(given: Sequence[Check], instance: Instance) -> tuple[health_checks.Check, ...]:
+    """Resolve relative targets against an instance, and validate the checks."""
+    counts: dict[str, int] = {}
+    made: list[health_checks.Check] = []
+    for check in map(_as_http, given):
+        kind, target = _target_of(check)
+        counts[kind] = counts.get(kind, 0) + 1
+        numbered = kind if counts[kind] == 1 else f"{kind}-{counts[kind]}"
+        definition = health_checks.Check(
+            check.id or numbered,
+            kind=kind,
+            target=target,
+            interval_ms=round(check.interval * 1000),
+            timeout_ms=round(check.timeout * 1000),
+            method=check.method,
+            headers=dict(check.headers),
+            body=check.body,
+            tls_skip_verify=check.tls_skip_verify,
+            up_after=check.up_after,
+            down_after=check.down_after,
+            deregister_after_ms=round(check.deregister_after * 1000),
+            tls=check.tls and kind != "http",
+            follow_redirects=check.follow_redirects,
+        )
+        is_relative = target[:1] in ("", "/", ":")
+        made.append(_at_instance(definition, instance, check.tls) if is_relative else definition)
+    health_checks.validate_checks(made)
+    return tuple(made)
+
+
+def _as_http(check: Check) -> Check:
+    """Convert an MCP check to the equivalent HTTP check, which the registry recognizes."""
+    if not check.mcp or check.http:
+        return check
+    from waypost._protocol.mcp_a2a.mcp_messages import DISCOVER, DISCOVER_HEADERS
+
+    headers = check.headers | DISCOVER_HEADERS
+    return replace(check, mcp="", http=check.mcp, method="POST", headers=headers, body=DISCOVER)
+
+
+def _target_of(check: Check) -> tuple[health_checks.CheckKind, str]:
+    requested = [bool(check.http), bool(check.tcp), bool(check.grpc), bool(check.mcp)]
+    if sum(requested) != 1:
+        raise Invalid(
+            "A check needs exactly one of http, tcp, grpc and mcp, but this check has "
+            f"{sum(requested)}. For example, use Check(http='/health') or Check(tcp=True).",
+            field="check",
+        )
+    target = check.http or check.tcp or check.grpc
+    kind: health_checks.CheckKind = "http" if check.http else "tcp" if check.tcp else "grpc"
+    return kind, target if isinstance(target, str) else ""
+
+
+def _at_instance(check: CheckDefinition, instance: Instance, uses_tls: bool) -> CheckDefinition:
+    """Complete a relative target, so that a probe addresses the instance as a call does."""
+    target, headers, called = check.target, check.headers, host_of(instance.service)
+    # The registration does not say whether another port uses TLS. TCP has no named port.
+    if target.startswith(":") or check.kind == "tcp":
+        instance = replace(instance, meta={}, ports={})
+    wanted: WantedPort = "grpc" if check.kind == "grpc" else None
+    to = destination_of(instance, called, wanted)
+    uses_tls |= to.uses_tls
+    if uses_tls and called:
+        to = destination_of(instance, full_host_of(instance.service), wanted, needs_tls=True)
+    if not target.startswith(":"):
+        target = f":{to.port}{target}"
+    target = url_host(to.host) + target
+    name = to.name if uses_tls or (check.kind == "grpc" and not to.is_renamed) else ""
+    if check.kind != "http":
+        return replace(check, target=target, tls=uses_tls, tls_server_name=name)
+    # An MCP check tests the URL in the listings, which has the instance's address.
+    if to.name and not health_checks.protocol_of(check) and "host" not in map(str.lower, headers):
+        headers = headers | {"host": to.name if check.target.startswith(":") else to.authority}
+    target = f"{'https' if uses_tls else 'http'}://{target}"
+    return replace(check, target=target, headers=headers, tls_server_name=name)
+
+
+def validate_checks(checks: Iterable[Check] | None) -> tuple[Check, ...] | None:
+    """Return the checks as a tuple, or raise ``Invalid`` if they are not a list of ``Check``."""
+    if checks is None:
+        return None
+    example = "[waypost.Check(http='/health')]"
+    return tuple_of("checks", checks, Check, "a list of Check objects", example)

@@ -1,0 +1,441 @@
+"""Tracks the instances that a client wants registered, and computes the commands to send.
+
+Each instance has a version that increases with every local change. The client also records the last
+version that the registry acknowledged. Whenever the two differ, a command is due, which means that
+it needs to be sent. If the registry no longer has an instance, its acknowledged version is reset.
+This one rule covers registration, updates, deregistration and recovery.
+
+If the connection is lost, a command stays in flight and is resent with the same request id until a
+response arrives. Meanwhile, the client attaches its session to the new connection, and the registry
+returns the session's instances. If the response to the command is older than that list, the list
+takes precedence.
+
+Invariants:
+
+- At most one command per instance is in flight, so acknowledgments arrive in order.
+- An instance that was superseded by a newer incarnation is never registered again under that id.
+
+This module performs no I/O and reads no clock.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, Literal
+from weakref import WeakSet
+
+import msgspec
+
+from waypost._client.provider.check import Check, checks_for
+from waypost._protocol.generated_ids import primary_id, secondary_id
+from waypost._protocol.native.commands import (
+    Deregister,
+    Outcome,
+    Refused,
+    Register,
+    RegisterChecked,
+)
+from waypost._protocol.native.wire import Holding
+from waypost.errors import (
+    ERRORS_BY_CODE,
+    Invalid,
+    Rejected,
+    Superseded,
+    TooOld,
+    UnknownInstance,
+    UnknownService,
+    UnknownSession,
+    WaypostError,
+)
+from waypost.model import Health, Instance, Revision, ServiceName, SessionId, validate_instance
+
+RegistrationState = Literal[
+    "pending", "registered", "leaving", "left", "superseded", "refused", "disabled"
+]
+"""The state of a registration. See ``Registration.state``."""
+_GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
+"""The error codes that indicate that an instance has already been removed or replaced."""
+HOST_TO_FIND: Final = "to-be-found"
+"""A placeholder host, which is replaced by the local address of the first connection."""
+
+
+class DesiredInstance:
+    """The desired state of one instance, and the version that the registry has acknowledged."""
+
+    __slots__ = (
+        "acknowledged",
+        "checks",
+        "crash",
+        "denial",
+        "error",
+        "has_been_sent",
+        "has_default_host",
+        "has_default_id",
+        "health",
+        "instance",
+        "is_denial_final",
+        "missed_at",
+        "name",
+        "newer",
+        "session",
+        "short_name",
+        "state",
+        "under_way",
+        "version",
+        "why",
+        "why_unable",
+    )
+
+    def __init__(
+        self,
+        instance: Instance,
+        session: SessionId,
+        health: Health,
+        checks: tuple[Check, ...] | None = None,
+    ) -> None:
+        self.instance = instance
+        """The instance to register.
+
+        Its incarnation number is 0 until the registry assigns a number.
+        """
+        self.has_default_host = instance.host == HOST_TO_FIND
+        self.has_default_id = False
+        self.name = instance.service
+        """The service's name in the program, which its checks send as ``Host``."""
+        self.short_name = ""
+        """The service's name in the program, if the first connection may change its full name."""
+        self.session = session
+        self.health: Health = health
+        self.checks = checks
+        """The complete list of health checks, or None if the provider never specified any."""
+        self.why = ""
+        self.crash = ""
+        """How the provider has crashed, for the deregistration. Empty after a planned stop."""
+        self.why_unable = ""
+        """Whether the application's event loop is blocked.
+
+        If so, the instance is reported as critical.
+        """
+        self.version = 1
+        self.acknowledged = 0
+        self.under_way: Due | None = None
+        self.missed_at: Revision = 0
+        """The latest revision at which the registry reported this instance missing from the
+        session.
+        """
+        self.newer = 0
+        """The incarnation number of another process's registration of the same instance id.
+
+        The value is 0 if no other process has registered the id.
+        """
+        self.has_been_sent = False
+        self.is_denial_final = False
+        """Whether a missing grant ends the registration, instead of leaving it pending."""
+        self.denial: WaypostError | None = None
+        """The error for a missing grant, while the client keeps retrying."""
+        self.state: RegistrationState = "pending"
+        self.error: WaypostError | None = None
+        """The error that ended the registration, if any."""
+
+    @property
+    def key(self) -> tuple[str, str]:
+        return self.instance.service, self.instance.id
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the registration has reached a final state."""
+        return self.state in ("left", "superseded", "refused")
+
+
+class Due(msgspec.Struct, frozen=True, eq=False):
+    """A command to send, together with the version of the desired state that it was built from."""
+
+    desired: DesiredInstance
+    version: int
+    command: Register | RegisterChecked | Deregister
+    is_first: bool
+    """Whether no earlier command can have registered the instance."""
+
+
+class DesiredState:
+    """The desired state of all instances of one client."""
+
+    __slots__ = ("__weakref__", "_instances")
+
+    def __init__(self) -> None:
+        self._instances: dict[tuple[str, str], DesiredInstance] = {}
+        _states.add(self)
+
+    def __iter__(self) -> Iterator[DesiredInstance]:
+        return iter(list(self._instances.values()))
+
+    def __len__(self) -> int:
+        return len(self._instances)
+
+    def find(self, service: str, instance_id: str) -> DesiredInstance | None:
+        """Return the instance with this id, or None if this client does not own it."""
+        return self._instances.get((service, instance_id))
+
+    def add(self, desired: DesiredInstance) -> None:
+        """Add an instance, or raise ``Invalid`` if this client has already registered its id."""
+        if desired.key in self._instances:
+            raise Invalid(
+                f"This client has already registered instance {desired.instance.id!r} of "
+                f"{desired.instance.service!r}. Use the existing registration, or choose another "
+                "id.",
+                field="id",
+            )
+        self._instances[desired.key] = desired
+
+    def alter(
+        self,
+        desired: DesiredInstance,
+        *,
+        instance: Instance | None = None,
+        health: Health | None = None,
+        why: str | None = None,
+        checks: tuple[Check, ...] | None = None,
+    ) -> None:
+        """Update the desired state of an instance. Raise an error if the registration has ended."""
+        self._check(desired)
+        if instance is not None:
+            assert (instance.service, instance.id) == desired.key, (
+                "The service and id of an instance must not change."
+            )
+            desired.instance = instance
+        desired.health = health or desired.health
+        desired.why = desired.why if why is None else why
+        desired.checks = desired.checks if checks is None else checks
+        desired.version += 1
+
+    def set_unable(self, why: str) -> None:
+        """Record why this process cannot serve requests, or pass "" once it can again."""
+        for desired in self._instances.values():
+            if desired.session and desired.state != "leaving" and desired.why_unable != why:
+                desired.why_unable = why
+                desired.version += 1
+
+    def note_crash(self, crash: str) -> None:
+        """Record how this process has crashed, for all of its instances. "" has no effect."""
+        for desired in self:
+            desired.crash = desired.crash or crash
+
+    def change_id(self, desired: DesiredInstance, instance_id: str) -> None:
+        """Give an instance another id. The registry must not hold it under the current one."""
+        del self._instances[desired.key]
+        desired.instance = msgspec.structs.replace(desired.instance, id=instance_id)
+        desired.under_way = None
+        desired.acknowledged = desired.newer = 0
+        self.add(desired)
+
+    def qualify_again(self, qualify: Callable[[str], str]) -> None:
+        """Correct the services of the instances, none of which may have been sent yet."""
+        instances, self._instances = self._instances.values(), {}
+        for desired in instances:
+            try:
+                if desired.short_name:
+                    desired.instance = renamed(desired.instance, qualify(desired.short_name))
+                self.add(desired)
+            except Invalid as error:
+                desired.error = error
+                self._end(desired, "refused")
+
+    def assume(self, desired: DesiredInstance, health: Health, why: str) -> None:
+        """Record a health state locally, without scheduling a command.
+
+        The caller sends the change to the registry in a separate request, such as a drain.
+        """
+        self._check(desired)
+        desired.health, desired.why = health, why
+
+    def leave(self, desired: DesiredInstance) -> None:
+        """Mark an instance for deregistration, unless its registration has already ended."""
+        if desired.has_ended or desired.state == "leaving":
+            return
+        if desired.has_been_sent:
+            desired.state = "leaving"
+            desired.version += 1
+        else:
+            self._end(desired, "left")
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether any command is in flight."""
+        return any(desired.under_way is not None for desired in self._instances.values())
+
+    def due(self, count: int | None = None) -> list[Due]:
+        """Return up to ``count`` commands that need to be sent, and mark them as in flight."""
+        taken: list[Due] = []
+        for desired in self._instances.values():
+            if len(taken) == count:
+                break
+            is_due = desired.version > desired.acknowledged and desired.under_way is None
+            if is_due and desired.state != "disabled":
+                is_first = not desired.has_been_sent
+                desired.under_way = Due(desired, desired.version, _command(desired), is_first)
+                desired.has_been_sent = True
+                taken.append(desired.under_way)
+        return taken
+
+    def forgotten(self) -> None:
+        """Mark all instances for re-registration after the registry has lost its data."""
+        for desired in self._instances.values():
+            desired.acknowledged = 0
+            desired.missed_at = 0
+
+    def attached(self, revision: Revision, holds: Mapping[tuple[str, str], int] | None) -> None:
+        """Mark instances for re-registration if they are missing from the newly attached session.
+
+        ``holds`` maps each instance that the registry lists for the session to its incarnation
+        number. If ``holds`` is None, all of the session's instances are registered again.
+        """
+        for desired in self._instances.values():
+            if not desired.session:
+                continue
+            held = None if holds is None else holds.get(desired.key)
+            if held is None or desired.instance.incarnation not in (0, held):
+                desired.acknowledged = 0
+                desired.missed_at = revision
+
+    def superseded(self, by: Holding) -> DesiredInstance | None:
+        """Record that another process has registered the same instance id.
+
+        Return this client's instance if its registration ends as a result, and None otherwise.
+        """
+        desired = self.find(by.service, by.id)
+        if desired is None or desired.state == "leaving":
+            return None
+        desired.newer = by.incarnation
+        return desired if self._stands_down(desired) else None
+
+    def failed(self, due: Due, *, is_undone: bool = False) -> None:
+        """Make a command eligible for resending. ``is_undone`` means that it had no effect."""
+        if due.desired.under_way is due:
+            due.desired.under_way = None
+            if is_undone:
+                self._undone(due)
+
+    def _undone(self, due: Due) -> None:
+        """Let an instance that was never registered leave without a command.
+
+        That command would wait for a session that the registry may never attach.
+        """
+        if due.is_first:
+            due.desired.has_been_sent = False
+            if due.desired.state == "leaving":
+                self._end(due.desired, "left")
+
+    def postpone(self, desired: DesiredInstance) -> None:
+        """Move an instance to the back of the queue, so that other instances are sent first."""
+        if self._instances.pop(desired.key, None) is not None:
+            self._instances[desired.key] = desired
+
+    def refused(self, due: Due, error: WaypostError) -> None:
+        """End a registration, because its command failed permanently."""
+        if due.desired.under_way is due:
+            due.desired.under_way = None
+            due.desired.error = error
+            self._end(due.desired, "refused")
+
+    def completed(self, due: Due, outcome: Outcome, revision: Revision) -> bool:
+        """Record the outcome of a command. Return True if the session must be reattached."""
+        desired = due.desired
+        if desired.under_way is not due:
+            return False  # The command was abandoned in the meantime.
+        desired.under_way = desired.denial = None
+        if isinstance(outcome, Refused):
+            return self._refused(due, outcome)
+        if isinstance(due.command, Deregister):
+            desired.acknowledged = due.version
+            self._end(desired, "left")
+            return False
+        if revision > desired.missed_at:
+            desired.acknowledged = due.version
+        desired.instance = msgspec.structs.replace(desired.instance, incarnation=outcome)
+        if desired.state == "pending" and desired.acknowledged:
+            desired.state = "registered"
+        self._stands_down(desired)
+        return False
+
+    def _refused(self, due: Due, refused: Refused) -> bool:
+        desired = due.desired
+        if refused.code == UnknownSession.code:
+            self._undone(due)
+            return True
+        if refused.code == TooOld.code:
+            return False  # The registry has forgotten this write, so send it as a new write.
+        if isinstance(due.command, Deregister) and refused.code in _GONE:
+            self._end(desired, "left")
+            return False
+        if refused.code == Superseded.code and self._continues_as_secondary(desired):
+            return False
+        desired.error = error_of(refused)
+        self._end(desired, "superseded" if refused.code == Superseded.code else "refused")
+        return False
+
+    def _stands_down(self, desired: DesiredInstance) -> bool:
+        own = desired.instance.incarnation
+        if not 0 < own < desired.newer:
+            return False  # Our incarnation is either unassigned or the most recent one.
+        if self._continues_as_secondary(desired):
+            return False
+        desired.error = Superseded(
+            f"Another process has taken over instance {desired.instance.id!r} with incarnation "
+            f"{desired.newer}, which is newer than {own}. This registration has ended."
+        )
+        self._end(desired, "superseded")
+        return True
+
+    def _continues_as_secondary(self, desired: DesiredInstance) -> bool:
+        """Switch to a secondary id and return True, if the id that was taken over is a default."""
+        own = desired.instance
+        if not (desired.has_default_id and desired.session) or primary_id(own.id) != own.id:
+            return False
+        self.change_id(desired, secondary_id(own.id, own.incarnation))
+        return True
+
+    def _check(self, desired: DesiredInstance) -> None:
+        if desired.error is not None:
+            raise desired.error
+        if desired.has_ended or desired.state == "leaving":
+            raise Rejected(
+                f"Instance {desired.instance.id!r} of {desired.instance.service!r} has been "
+                "deregistered. Register it again."
+            )
+
+    def _end(self, desired: DesiredInstance, state: RegistrationState) -> None:
+        desired.state = state
+        if self._instances.get(desired.key) is desired:
+            del self._instances[desired.key]
+
+
+def renamed(instance: Instance, service: str) -> Instance:
+    """Return an instance of another service, or raise ``Invalid`` if the name is malformed."""
+    return validate_instance(msgspec.structs.replace(instance, service=service, name=""))
+
+
+def error_of(refused: Refused) -> WaypostError:
+    """Convert the registry's rejection of a command to an exception."""
+    return ERRORS_BY_CODE.get(refused.code, Rejected)(refused.message)
+
+
+def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregister:
+    instance = desired.instance
+    if desired.state == "leaving":
+        return Deregister(instance.service, instance.id, instance.incarnation, desired.crash)
+    if desired.why_unable and desired.health != "draining":
+        register = Register(instance, desired.session, "critical", desired.why_unable)
+    else:
+        register = Register(instance, desired.session, desired.health, desired.why)
+    checks = checks_for(instance, desired.checks, desired.name)
+    return register if checks is None else RegisterChecked(register, checks)
+
+
+_states: Final[WeakSet[DesiredState]] = WeakSet()
+
+
+def is_registered_here(service: ServiceName, port: int) -> bool:
+    """Return True if a client of this process registers a service at a port."""
+    return any(
+        (each.instance.service, each.instance.port) == (service, port) and not each.has_ended
+        for state in tuple(_states)
+        for each in state
+    )

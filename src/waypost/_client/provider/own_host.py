@@ -1,0 +1,172 @@
+"""Choose the host and the id of an instance that is registered without them.
+
+The local address of the connection to the registry is normally reachable by consumers. On a node's
+own machine, that address is loopback, so the node names the machine's public host instead.
+"""
+
+import _socket
+import secrets
+import socket
+from contextlib import closing, suppress
+from ipaddress import IPv6Address
+from pathlib import Path
+from typing import Final, Literal
+
+from waypost._client.link.connection import Connection
+from waypost._client.provider.desired_state import HOST_TO_FIND
+from waypost._net.host_names import address_family, is_ip_address
+from waypost._net.ip import is_loopback
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.generated_ids import generated_id
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost.model import Instance
+
+log = SafeLogger("waypost.client")
+
+_OTHER_LOOPBACK: Final = "127.0.0.2"
+"""An address at which a server is reachable if it listens on 0.0.0.0, but not on 127.0.0.1.
+
+It replaces a public host that is a name, because a lookup would block the client's loop. macOS
+has no such address, so the address of the default route is used there.
+"""
+_REMOTE_HOSTS: Final = {"ipv4": "192.0.2.1", "ipv6": "2001:db8::1"}
+"""Addresses that are reserved for documentation, so only a default route leads to them."""
+_CONNECT_S: Final = 0.1
+"""The timeout for a connection to this machine, which the kernel accepts or refuses immediately."""
+_IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
+"""Linux lists each address here, followed by its interface, prefix length, scope and flags."""
+_UNSTABLE: Final = 0x61
+"""The flags of a temporary, deprecated or tentative address, from linux/if_addr.h."""
+
+
+def default_id(instance: Instance) -> str:
+    """Return an id that stays the same for one address on this machine.
+
+    The machine's name distinguishes a new container from the previous user of its address.
+    """
+    # Instances at one address can differ in their base path, or in their name as a Celery worker.
+    name = instance.meta.get("celery") or instance.meta.get("path", "")
+    if instance.port == PLACEHOLDER_PORT and not name:
+        return random_id(instance)
+    seed = "\0".join((socket.gethostname(), instance.host, str(instance.port), name))
+    return generated_id(instance.service, instance.port, seed.encode(errors="replace"))
+
+
+def random_id(instance: Instance) -> str:
+    """Return an id for an instance that its address does not identify."""
+    return generated_id(instance.service, instance.port, secrets.token_bytes())
+
+
+def current_host(connection: Connection, instance: Instance) -> str:
+    """Return an instance's default host, which is chosen again if the machine has lost it.
+
+    A host that still exists stays, so that a failover to another node does not move the instance.
+    """
+    if instance.host == HOST_TO_FIND:
+        return default_host(connection, instance.port)
+    if instance.host == connection.local_host or may_be_local(instance.host):
+        return instance.host
+    host = default_host(connection, instance.port)
+    if is_loopback(host):  # The machine is offline, and would never lose this address again.
+        return instance.host
+    log.warning(
+        "This machine no longer has the address %s. Registering %s at %s instead.",
+        instance.host,
+        instance.id,
+        host,
+    )
+    return host
+
+
+def default_host(connection: Connection, port: int) -> str:
+    """Return the host at which consumers can reach a port of this machine."""
+    host = _host_for_registry(connection, port)
+    # An asyncio server on "::", such as uvicorn, accepts no IPv4 connections.
+    if not (is_ip_address(host) and _accepts("::1", port)) or _accepts(host, port):
+        return host
+    if public := next((each for each in _global_ipv6_addresses() if _accepts(each, port)), ""):
+        return public
+    if host == "127.0.0.1":
+        return "::1"
+    if not _accepts("127.0.0.1", port):
+        log.warning(
+            "Port %d accepts only IPv6 connections, and has no IPv6 address that other machines "
+            "can reach. Listen on 0.0.0.0, or pass a reachable address as the host.",
+            port,
+        )
+    return host
+
+
+def routed_address(version: Literal["ipv4", "ipv6"]) -> str:
+    """Return this machine's address on the default route, or "" if there is no such route."""
+    family = socket.AF_INET if version == "ipv4" else socket.AF_INET6
+    with suppress(OSError), closing(_socket.socket(family, socket.SOCK_DGRAM)) as probe:
+        probe.connect((_REMOTE_HOSTS[version], PLACEHOLDER_PORT))  # This sends no packet.
+        return str(probe.getsockname()[0])
+    return ""
+
+
+def _global_ipv6_addresses() -> list[str]:
+    try:
+        rows = [line.split() for line in _IPV6_ADDRESSES.read_text().splitlines()]
+    except OSError:  # Only Linux has the file.
+        return [address] if (address := routed_address("ipv6")) else []
+    return [
+        str(IPv6Address(int(address, 16)))
+        for address, _, _, scope, flags, _ in rows
+        if scope == "00" and not int(flags, 16) & _UNSTABLE
+    ]
+
+
+def _host_for_registry(connection: Connection, port: int) -> str:
+    local, public = connection.local_host, connection.welcome.public_host
+    if not public or local not in ("127.0.0.1", "::1"):
+        return local
+    if is_ip_address(public):
+        other = public
+    else:
+        other = _OTHER_LOOPBACK if may_be_local(_OTHER_LOOPBACK) else routed_address("ipv4")
+    if may_be_local(public) and (not _accepts(local, port) or (other and _accepts(other, port))):
+        return public
+    warn_about_loopback(local, port)
+    return local
+
+
+def warn_about_loopback(host: str, port: int) -> None:
+    """Log that an instance is out of the reach of the other machines that use its registry."""
+    log.warning(
+        "Port %d is registered at the loopback address %s, so other machines cannot reach it. "
+        "Listen on 0.0.0.0, or on an address that they can reach and pass it as the host.",
+        port,
+        host,
+    )
+
+
+def warn_about_translation(host: str, port: int) -> None:
+    """Log that the registry sees this machine at another address than its own."""
+    log.warning(
+        "Port %d is registered at %s, but the registry sees another address, as it does for a "
+        "container behind NAT. If consumers cannot connect, set $WAYPOST_INSTANCE_HOST and --port, "
+        "or host= and port=, to the published address.",
+        port,
+        host,
+    )
+
+
+def _accepts(host: str, port: int) -> bool:
+    # Gevent's sockets would resolve the address on a thread pool, which can crash at exit.
+    with suppress(OSError), closing(_socket.socket(address_family(host))) as probe:
+        probe.settimeout(_CONNECT_S)
+        probe.connect((host, port))
+        return True
+    return False
+
+
+def may_be_local(host: str) -> bool:
+    """Return False for an IP address of another machine, as when the node is behind a tunnel."""
+    if not is_ip_address(host):
+        return True
+    with suppress(OSError), socket.socket(address_family(host), socket.SOCK_DGRAM) as probe:
+        probe.bind((host, 0))
+        return True
+    return False

@@ -1,0 +1,527 @@
+"""The client's session, which keeps its instances registered.
+
+Each client has one session. Its lease and grace period are the shortest that any registration
+requested. On each new connection, the pending commands follow the ATTACH request without waiting
+for its response, so that the node can store both in one log entry. The response shows which
+instances are missing, and another write restores them.
+"""
+
+import asyncio
+import secrets
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._client.consumer.live_views import LiveViews
+from waypost._client.link.backoff import Retry
+from waypost._client.link.channel import Channel
+from waypost._client.link.connection import Connection
+from waypost._client.link.request_sender import RequestSender
+from waypost._client.link.write_sender import WriteSender, Written
+from waypost._client.provider.check import Check
+from waypost._client.provider.desired_state import (
+    HOST_TO_FIND,
+    DesiredInstance,
+    DesiredState,
+    Due,
+    error_of,
+)
+from waypost._client.provider.own_host import (
+    current_host,
+    default_id,
+    warn_about_loopback,
+    warn_about_translation,
+)
+from waypost._client.settings.variables import NOT_REGISTERED
+from waypost._net.host_port import join_host_port
+from waypost._net.ip import is_loopback
+from waypost._os.client_thread import ClientLoop
+from waypost._os.crashes import crash_at_exit
+from waypost._os.safe_logging import SafeLogger
+from waypost._os.tasks import start_task
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._protocol.native import provider_wire, wire
+from waypost._protocol.native.commands import Refused
+from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
+from waypost.model import Health, Instance, InstanceId, ServiceName
+
+log = SafeLogger("waypost.client")
+
+GOODBYE_S: Final = 1.0
+"""How long to wait for the registry to acknowledge a deregistration on exit.
+
+A short wait is enough, because the registry evicts an instance whose port is closed.
+"""
+VERIFY_AFTER_S: Final = (0.2, 2.0)
+"""The delays before each attempt to verify that the registry can connect to a new instance.
+
+There are two attempts, because many programs register just before they start listening.
+"""
+VERIFY_PAUSE_S: Final = 1.0
+"""How long to skip these attempts if the node has no room. It limits its tests per second."""
+_SEEN_ELSEWHERE: Final = "for a registration from"
+"""The words with which a node refuses to test an address other than the one that it sees."""
+ATTEMPTS_PER_LEASE: Final = 3
+"""The minimum number of reconnection attempts within one session TTL.
+
+After the registry restarts, a client has only one TTL to reconnect before its session expires.
+Several attempts must fit into that time, in case one fails.
+"""
+
+
+class ClientSession:
+    """Synchronizes the registry with this client's desired state."""
+
+    def __init__(
+        self,
+        channel: Channel,
+        writes: WriteSender,
+        requests: RequestSender,
+        views: LiveViews,
+        *,
+        client_loop: ClientLoop,
+        timeout_s: float,
+        registers: bool = True,
+    ) -> None:
+        self.registers = registers
+        self.client_loop = client_loop
+        self.channel = channel
+        self.namespace = views.namespace
+        self.timeout_s = timeout_s
+        """The default time to wait for an acknowledgment."""
+        self.desired_state = DesiredState()
+        self._retry = Retry(self.push, channel.leave)
+        """The retry scheduler for failed session attach requests and failed commands."""
+        self._session_id = secrets.token_urlsafe(16)
+        self._writes = writes
+        self._requests = requests
+        self._views = views
+        writes.on_unattached = self._unattached
+        self._cluster = ""
+        self._lease_ms: tuple[int, int] | None = None
+        """The session's TTL and grace period, or None until an instance with a TTL is registered.
+        """
+        self._requested_ms: tuple[int, int] | None = None
+        """The TTL and grace period of the latest ATTACH request."""
+        self._is_attached = False
+        self._attach_denial: Denied | None = None
+        self._attaching: asyncio.Future[bytes] | None = None
+        self._connection: Connection | None = None
+        self._is_careful = False
+        """Whether commands are currently sent one at a time instead of in batches.
+
+        After a batch is rejected, the session uses this mode to identify the offending command.
+        """
+        self._alone: Due | None = None
+        self._changed = asyncio.Event()
+        self._verifying: set[asyncio.Task[None]] = set()
+        self._verify_from = 0.0
+        """The event loop's time until which the node has no room for address tests."""
+        self._loop = asyncio.get_running_loop()
+
+    # Operations on instances
+
+    def begin(
+        self,
+        instance: Instance,
+        *,
+        name: str,
+        ttl_ms: int,
+        grace_ms: int,
+        health: Health,
+        checks: tuple[Check, ...] | None = None,
+        has_default_id: bool = False,
+    ) -> DesiredInstance:
+        """Start registering an instance.
+
+        If ``ttl_ms`` is 0, the instance is permanent. Otherwise, the instance is tied to this
+        session.
+        """
+        self._requests.check_open()
+        desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
+        desired.name, desired.has_default_id = name, has_default_id
+        self.desired_state.add(desired)
+        self._complete(desired)
+        if not self.registers:
+            desired.state = "disabled"
+            log.warning("%s %s", instance.service, NOT_REGISTERED)
+        elif ttl_ms:
+            self._shorten_lease(ttl_ms, min(grace_ms, ttl_ms))
+        self.push()
+        return desired
+
+    def _complete(self, desired: DesiredInstance) -> None:
+        """Choose an instance's default host and id. Until the host is known, the id is random."""
+        instance = desired.instance
+        if desired.has_default_host and self._connection is not None and desired.state != "leaving":
+            host = current_host(self._connection, instance)
+            if host != instance.host:
+                instance = replace(instance, host=host)
+                self.desired_state.alter(desired, instance=instance)
+        # An instance that moves keeps its id, so that one write replaces the old address.
+        is_new = not (desired.has_been_sent or instance.incarnation)
+        if desired.has_default_id and is_new and instance.host != HOST_TO_FIND:
+            instance_id = default_id(instance)
+            if self.desired_state.find(instance.service, instance_id) is None:
+                self.desired_state.change_id(desired, instance_id)
+
+    async def settle(self, desired: DesiredInstance, timeout_s: float | None = None) -> None:
+        """Wait until the registry has acknowledged the instance's current state.
+
+        When this method returns, the client's local views also reflect that state. An error is
+        raised if the registry rejects the change or does not respond in time.
+        """
+        if not self.registers:
+            return
+        version = desired.version
+        timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        self.push()
+        try:
+            async with asyncio.timeout(timeout_s):
+                while desired.acknowledged < version and not desired.has_ended:
+                    await self.channel.connected()
+                    if desired.acknowledged < version and not desired.has_ended:
+                        await self._changed.wait()
+        except TimeoutError:
+            raise self._why_not(desired, timeout_s) from None
+        if desired.error is not None:
+            raise desired.error
+        await self.show(desired.instance.service)
+
+    async def show(self, service: ServiceName) -> None:
+        """Wait until this client's views of a service reflect the client's own writes."""
+        connection = self.channel.connection
+        if connection is not None and self._views.is_behind(service, self.channel.seen):
+            with suppress(WaypostError, TimeoutError):
+                async with asyncio.timeout(self.timeout_s):
+                    await connection.fence()
+        live_view = self._views.find(service)
+        if live_view is not None:
+            live_view.settle(at_any_cost=True)
+
+    async def drain(
+        self,
+        service: ServiceName,
+        instance_id: InstanceId,
+        deadline_s: float,
+        incarnation: int = 0,
+        *,
+        is_stopping: bool = False,
+        why: str | None = None,
+    ) -> provider_wire.Drained:
+        """Drain an instance. A nonzero ``incarnation`` must match the registered incarnation."""
+        request = provider_wire.Drain(
+            service, instance_id, round(deadline_s * 1000), incarnation, is_stopping, why
+        )
+        body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
+        drained = provider_wire.decode_drained(body)
+        self.channel.saw(drained.revision)
+        await self.show(service)
+        return drained
+
+    def leave(self, desired: DesiredInstance) -> None:
+        """Start deregistering an instance."""
+        self.desired_state.leave(desired)
+        self._notify_waiters()
+        self.push()
+
+    async def ended(self, desired: DesiredInstance) -> WaypostError | None:
+        """Wait until a registration ends, and return the error that ended it, if any."""
+        while not desired.has_ended:
+            await self._changed.wait()
+        return desired.error
+
+    def refusal(self, desired: DesiredInstance) -> WaypostError | None:
+        """Return the error with which the registry refuses an instance or the token, if any.
+
+        An outage neither causes nor ends a refusal.
+        """
+        return desired.error or self.channel.refusal or desired.denial or self._attach_denial
+
+    def pause_process(self, is_still: bool) -> None:
+        """Report that the application's event loop is blocked, or that it has recovered."""
+        if is_still:
+            log.error(
+                "The event loop has been blocked for a minute. Marking its instances as critical."
+            )
+        self.set_unable("the provider's event loop is blocked" if is_still else "")
+
+    def set_unable(self, why: str) -> None:
+        """Report this process's instances as critical for a reason, or pass "" to end that."""
+        self.desired_state.set_unable(why)
+        self.push()
+
+    def push(self) -> None:
+        """Send all pending commands, after attaching the session to the connection if necessary."""
+        if self._connection is None or self._retry.is_due:
+            return
+        if self._attaching is not None:
+            if self._requested_ms != self._lease_ms:
+                return  # A new instance needs a shorter lease, which must be attached first.
+        elif self._lease_ms is not None and not self._is_attached:
+            self._attach(self._connection, self._lease_ms)
+        self._writes.open()
+        if self._is_careful and self.desired_state.is_busy:
+            return
+        due_now = self.desired_state.due(1 if self._is_careful else None)
+        self._is_careful = self._is_careful and bool(due_now)
+        self._alone = due_now[0] if self._is_careful else None
+        for due in due_now:
+            future = self._writes.enqueue(due.command)
+            future.add_done_callback(partial(self._on_response, due))
+
+    def verify(self, desired: DesiredInstance) -> None:
+        """Start a task that warns if the registry cannot reach the instance."""
+        if desired.instance.port == PLACEHOLDER_PORT or not self.registers:
+            return
+        task = start_task("connection test", partial(self._verify, desired))
+        self._verifying.add(task)
+        task.add_done_callback(self._verifying.discard)
+
+    async def _verify(self, desired: DesiredInstance) -> None:
+        while desired.state == "pending":
+            await self._changed.wait()
+        instance, connection = desired.instance, self._connection
+        # A node on another machine cannot test a loopback address.
+        if connection and is_loopback(instance.host) and not is_loopback(connection.local_host):
+            warn_about_loopback(instance.host, instance.port)
+            return
+        if self._loop.time() < self._verify_from:
+            return
+        body = wire.encode(provider_wire.Verify(instance.service, instance.id))
+        verified = provider_wire.Verified(False, "not checked", "")
+        for after_s in VERIFY_AFTER_S:
+            await asyncio.sleep(after_s)
+            if desired.state != "registered" or self._connection is None:
+                return
+            try:
+                verified = provider_wire.decode_verified(
+                    await self._connection.request(wire.VERIFY, body)
+                )
+            except WaypostError as error:
+                log.debug("Could not verify that %s is reachable. %s", instance.id, error)
+                is_own = connection is not None and instance.host == connection.local_host
+                if desired.has_default_host and is_own and _SEEN_ELSEWHERE in error.message:
+                    warn_about_translation(instance.host, instance.port)
+                return
+            if verified.reachable:
+                return
+        log.warning(
+            "%s is registered at %s, but failed the registry's connection test. %s If consumers "
+            "cannot connect either, set host= or, for a hook or a command, $WAYPOST_INSTANCE_HOST "
+            "to an address at which they reach the server.",
+            instance.id,
+            join_host_port(instance.host, instance.port),
+            verified.why,
+        )
+
+    # ChannelListener callbacks
+
+    def connected(self, connection: Connection) -> None:
+        """Attach the session to a new connection, and re-register any missing instances."""
+        self.disconnected()
+        if connection.welcome.cluster != self._cluster:
+            self._cluster = connection.welcome.cluster
+            self.desired_state.forgotten()
+        self._connection = connection
+        for desired in self.desired_state:
+            if not desired.has_ended:
+                self._complete(desired)
+        connection.on_moved = partial(self._moved, connection)
+        connection.on_superseded = self._superseded
+        self.push()
+
+    def disconnected(self) -> None:
+        """Stop sending commands until the next connection is established."""
+        self._connection = None
+        self._is_attached = False
+        self._attaching = None
+        self._retry.cancel()
+        self._notify_waiters()
+
+    def _unattached(self) -> None:
+        """Schedule reattaching the session to the current connection.
+
+        This is called when the node rejects a write because the session is not attached.
+        """
+        self._is_attached = False
+        self._retry.later(UnknownSession("The session is not attached to this connection."))
+
+    def _moved(self, connection: Connection) -> None:
+        """Reattach the session after the node reports that another connection has taken it over."""
+        if connection is self._connection and self._is_attached:
+            log.warning(
+                "The session was attached to another connection. Reattaching it at %s.",
+                connection.address,
+            )
+            self._is_attached = False
+            self.push()
+
+    def _superseded(self, by: wire.Holding) -> None:
+        """Handle the takeover of an instance's id by another process."""
+        if (desired := self.desired_state.superseded(by)) is not None:
+            _log_end(desired)
+            self._notify_waiters()
+        self.push()
+
+    async def close(self) -> None:
+        """Close the session. The registry then removes the session's instances immediately."""
+        for task in list(self._verifying):
+            task.cancel()
+        if self._attaching is not None:  # Registrations may have followed the request.
+            await asyncio.wait([self._attaching], timeout=GOODBYE_S)
+        if not await self._report_crashes():
+            self._is_attached = False  # The lease expires instead, which is a crash too.
+        connection, was_attached = self._connection, self._is_attached
+        self.disconnected()
+        if connection is not None and was_attached:
+            with suppress(TimeoutError, WaypostError):
+                async with asyncio.timeout(GOODBYE_S):
+                    await connection.request(wire.DETACH, wire.encode(self._session_id))
+        for desired in self.desired_state:
+            desired.state = "left"
+        self._notify_waiters()
+
+    async def _report_crashes(self) -> bool:
+        """Deregister the instances of a crashed process. Return False if that has failed."""
+        self.desired_state.note_crash(crash_at_exit())
+        crashed = [each for each in self.desired_state if each.crash and each.session]
+        if not self._is_attached:
+            return not crashed
+        for desired in crashed:
+            self.leave(desired)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GOODBYE_S):
+                for desired in crashed:
+                    await self.ended(desired)
+        return all(each.has_ended for each in crashed)
+
+    # Lease and attachment
+
+    def _shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
+        before = self._lease_ms
+        if before is not None:
+            ttl_ms, grace_ms = min(before[0], ttl_ms), min(before[1], grace_ms)
+        self.channel.hurry(ttl_ms // ATTEMPTS_PER_LEASE)
+        if (ttl_ms, grace_ms) != before:
+            self._lease_ms = ttl_ms, grace_ms
+            self._is_attached = False
+
+    def _attach(self, connection: Connection, lease_ms: tuple[int, int]) -> None:
+        self._requested_ms, connection.lease_ms = lease_ms, lease_ms[0]
+        body = wire.encode(provider_wire.AttachSession(self._session_id, *lease_ms))
+        self._attaching = connection.start_request(wire.ATTACH, body)
+        self._attaching.add_done_callback(partial(self._attached, connection))
+
+    def _attached(self, connection: Connection, response: "asyncio.Future[bytes]") -> None:
+        if response is not self._attaching:
+            response.exception()  # Keep asyncio from logging the error of an earlier connection.
+            return
+        try:
+            attached = provider_wire.decode_attached(response.result())
+            outcome = attached.outcomes[0]
+            if isinstance(outcome, Refused):
+                raise error_of(outcome)
+        except WaypostError as error:
+            self._attaching = None
+            if isinstance(error, Denied):
+                self._attach_denial = error
+            if connection.is_open:
+                self._retry.later(error)
+            return
+        self._attaching = self._attach_denial = None
+        self._verify_from = 0.0 if attached.can_verify else self._loop.time() + VERIFY_PAUSE_S
+        self._retry.succeeded()
+        self._is_attached = self._requested_ms == self._lease_ms
+        self.desired_state.attached(attached.revision, _by_key(attached.holds))
+        self.push()
+
+    # Responses
+
+    def _on_response(self, due: Due, future: "asyncio.Future[Written]") -> None:
+        error = None if future.cancelled() else future.exception()
+        if future.cancelled() or error is not None:
+            self._on_no_response(due, error)
+            return
+        if isinstance(self._retry.error, Denied) and self._attach_denial is None:
+            self._retry.succeeded()
+        written = future.result()
+        must_attach = self.desired_state.completed(due, written.outcome, written.revision)
+        if must_attach:
+            self._is_attached = False
+        desired = due.desired
+        if desired.error is not None:
+            _log_end(desired)
+        self._notify_waiters()
+        if must_attach or self._is_careful or desired.version > desired.acknowledged:
+            self.push()
+
+    def _on_no_response(self, due: Due, error: BaseException | None) -> None:
+        if error is not None and not isinstance(error, WaypostError):
+            raise error
+        if isinstance(error, Invalid) and due is self._alone:
+            self.desired_state.refused(due, error)
+            log.error("Cannot register %s. %s", due.desired.instance.id, error)
+            self._notify_waiters()
+            self.push()
+            return
+        if isinstance(error, Denied) and due is self._alone and due.desired.is_denial_final:
+            self.desired_state.refused(due, error)
+            self._notify_waiters()
+            self.push()
+            return
+        self.desired_state.failed(due, is_undone=isinstance(error, Denied))
+        if due.desired.has_ended:
+            self._notify_waiters()
+        if isinstance(error, Denied) and due is self._alone:
+            # Keep retrying, because an admin may grant the permission later. Move this instance to
+            # the back of the queue so that it does not block the others.
+            self.desired_state.postpone(due.desired)
+            due.desired.denial = error
+            self._retry.later(error)
+        elif isinstance(error, Invalid | Denied):
+            self._is_careful = True
+            self._loop.call_soon(self.push)
+        elif error is not None:
+            self._retry.later(error)
+
+    def _why_not(self, desired: DesiredInstance, timeout_s: float) -> Unavailable:
+        name = f"{desired.instance.service}/{desired.instance.id}"
+        if self._connection is None:
+            return Unavailable(
+                f"Could not send the change to {name} within {timeout_s:g} s. "
+                f"{self.channel.unavailable()}"
+            )
+        is_denied = isinstance(self._retry.error, Denied)
+        retry = self._writes.retry if self._is_attached and not is_denied else self._retry
+        if retry.error is not None:
+            error = type(retry.error)
+            kind = error if issubclass(error, Unavailable) else Unavailable
+            return kind(f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s.")
+        return TimedOut(
+            f"The registry did not acknowledge the change to {name} within {timeout_s:g} s. The "
+            "change may still be applied."
+        )
+
+    def _notify_waiters(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+
+
+def _log_end(desired: DesiredInstance) -> None:
+    instance = desired.instance
+    log.error(
+        "Instance %s of %s is %s registered. %s",
+        instance.id,
+        instance.service,
+        "no longer" if instance.incarnation else "not",
+        desired.error,
+    )
+
+
+def _by_key(holds: list[wire.Holding] | None) -> dict[tuple[str, str], int] | None:
+    if holds is None:
+        return None
+    return {(holding.service, holding.id): holding.incarnation for holding in holds}

@@ -1,0 +1,1 @@
+"""The settings of a client, from its arguments, its environment and its installed extras."""

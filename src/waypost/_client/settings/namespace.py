@@ -1,0 +1,117 @@
+"""The default namespace of a client, which turns the names in a program into full names.
+
+The first of these sources that has a namespace decides: an argument, ``$WAYPOST_NAMESPACE``, the
+connection string, and the identity. Only a node knows the identity's namespace. Until the first
+connection, the client therefore uses the one that ``remembered_names`` has for the same credential.
+Without that, it uses ``UNKNOWN``, so that no cache entry matches. The first connection then
+corrects the views and the registrations.
+
+Invariants:
+
+- Nothing is sent to the registry before the namespace is final.
+- A final namespace never changes, because a running process must not move to another environment.
+"""
+
+import os
+from collections.abc import Callable
+from typing import Final, Literal
+
+from waypost._client.settings.remembered_names import RememberedNames
+from waypost._client.settings.variables import (
+    NAMESPACE_VARIABLE,
+    NO_NAMESPACE,
+)
+from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.access.connection_string import ConnectionString
+from waypost._protocol.native.wire import Welcome
+from waypost.model import (
+    ServiceName,
+    qualified,
+    validate_namespace,
+    validate_service,
+    written_name,
+)
+
+log = SafeLogger("waypost.client")
+
+UNKNOWN: Final = "?"
+"""The placeholder for a namespace that the client has yet to learn. No real one has this name."""
+
+NamespaceSource = Literal["argument", "variable", "connection string", "identity"]
+
+
+def chosen_namespace(argument: str | None = None) -> tuple[str | None, NamespaceSource]:
+    """Return the namespace from an argument or the environment, or None if neither has one.
+
+    Raises:
+        Invalid: The namespace is malformed.
+    """
+    text = argument if argument is not None else os.environ.get(NAMESPACE_VARIABLE) or None
+    if text is None:
+        return None, "identity"
+    namespace = "" if text in ("", NO_NAMESPACE) else validate_namespace(text)
+    return namespace, "variable" if argument is None else "argument"
+
+
+def verbatim(service: ServiceName) -> str:
+    """Return the name by which every client finds a service, whatever its default namespace."""
+    return f"/{service}"
+
+
+class DefaultNamespace:
+    """The default namespace of one client. Any thread may qualify names."""
+
+    def __init__(
+        self,
+        name: str | None,
+        source: NamespaceSource,
+        registry: ConnectionString | None,
+        remembered: RememberedNames,
+    ) -> None:
+        """Start with a namespace, or with None to use that of the identity."""
+        self.source: NamespaceSource = source
+        self.is_final = False
+        """Whether the client has connected, so that no name can change any more."""
+        self.on_final: list[Callable[[], None]] = []
+        """Callbacks that run on the client loop at the first connection."""
+        self._remembered, self._ignored = remembered, ""
+        recalled = remembered.recall(registry)
+        name = recalled if name is None else name
+        self.name = UNKNOWN if name is None else name
+        """The namespace, "" for none, or ``UNKNOWN``."""
+
+    def qualify(self, name: str) -> str:
+        """Return the full name of a service, with its spelling, as far as it is known now."""
+        return qualified(name, self.name)
+
+    def full_name(self, name: str) -> ServiceName:
+        """Return the canonical result of ``qualify``, or raise ``Invalid`` for a malformed name."""
+        validate_service(name)
+        return validate_service(self.qualify(name))
+
+    def is_certain(self, name: str) -> bool:
+        """Return True if the first connection cannot change the full name of a service."""
+        return self.is_final or self.source != "identity" or "/" in written_name(name)
+
+    def connected(self, registry: ConnectionString | None, welcome: Welcome) -> None:
+        """Learn from the handshake of a connection that has used the given connection string."""
+        in_string = registry.namespace if registry else ""
+        current = in_string or welcome.namespace
+        if self.source == "identity" and not self.is_final:
+            self.name, self.source = current, "connection string" if in_string else "identity"
+        elif self.source in ("connection string", "identity") and current != self.name:
+            self._warn_of_change(current)
+        self._remembered.remember(registry, welcome)
+        self.is_final = True
+        while self.on_final:
+            self.on_final.pop()()
+
+    def _warn_of_change(self, current: str) -> None:
+        if self._ignored != (shown := current or NO_NAMESPACE):
+            self._ignored = shown
+            log.warning(
+                "The default namespace of the token has changed from %r to %r, but this process "
+                "keeps the old one. Restart the process to use the new namespace.",
+                self.name,
+                current,
+            )

@@ -1,0 +1,112 @@
+"""Stores the facts that a client needs to qualify names if it starts during an outage.
+
+All environments share the files of ``service_cache``, which are stored under full names. One more
+file per registry has the default namespace of each credential. It is written before any service,
+even if no namespace exists yet, so that the first one does not make earlier credentials unknown.
+While the registry has no namespaces, a new token can use the cache too.
+"""
+
+import os
+from base64 import urlsafe_b64decode
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from waypost._os.cache_files import open_cache_file, replace_cache_file
+from waypost._protocol.access.connection_string import ConnectionString
+from waypost._protocol.calls.service_hosts import DEFAULT_SITE
+from waypost._protocol.native.wire import Welcome
+
+CREDENTIALS_MAX: Final = 256
+"""The number of credentials in a file. Rotations add entries, so the oldest ones are dropped."""
+
+
+class _Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    has_namespaces: bool
+    by_credential: dict[str, str]
+    only_site: str = DEFAULT_SITE
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Content).decode
+
+
+class RememberedNames:
+    """The file of one registry. Without a path, nothing is remembered."""
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+        self._latest: _Content | None = None
+        self._written: _Content | None = None
+        self.only_site = DEFAULT_SITE
+        """The name of the local site, or "" if it has linked sites."""
+
+    def recall(self, registry: ConnectionString | None) -> str | None:
+        """Return the namespace of a credential's identity, or None if unknown."""
+        content = self._read()
+        if content is None:
+            return ""
+        self.only_site = content.only_site
+        if not content.has_namespaces:
+            return ""
+        return content.by_credential.get(_credential_key(registry))
+
+    def remember(self, registry: ConnectionString | None, welcome: Welcome) -> None:
+        """Store the facts of a handshake for the next ``write``."""
+        self.only_site = "" if welcome.sites else welcome.site
+        if self._path is not None:
+            key = _credential_key(registry)
+            own = {key: welcome.namespace} if key else {}
+            self._latest = _Content(welcome.has_namespaces, own, self.only_site)
+
+    def write(self) -> None:
+        """Update the file. The caller must hold the lock of the directory.
+
+        Raises:
+            OSError: The file cannot be written, so no service may be written either.
+        """
+        latest = self._latest
+        if self._path is None or latest is None:
+            return
+        if latest is self._written and self._path.exists():
+            os.utime(self._path)  # The cache must not prune this file before the services' files.
+            return
+        before = self._read()
+        known = before.by_credential if before else {}
+        entries = [
+            (key, namespace)
+            for key, namespace in known.items()
+            if key not in latest.by_credential and (latest.has_namespaces or not namespace)
+        ]
+        entries += latest.by_credential.items()
+        content = _Content(
+            latest.has_namespaces, dict(entries[-CREDENTIALS_MAX:]), latest.only_site
+        )
+        replace_cache_file(self._path, msgspec.msgpack.encode(content))
+        self._written = latest
+
+    def _read(self) -> _Content | None:
+        if self._path is None:
+            return None
+        try:
+            with open_cache_file(self._path) as file:
+                return _decode(file.read())
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+            return _Content(True, {})
+
+
+def _credential_key(registry: ConnectionString | None) -> str:
+    """Return a digest that identifies a credential, or "" if its JWT cannot be read."""
+    parts: list[object] = [registry.token if registry else ""]
+    if registry is not None and registry.jwt_file is not None:
+        # A JWT is replaced every few minutes, but these claims stay the same for a workload.
+        try:
+            payload = urlsafe_b64decode(registry.jwt_file.read_text().split(".")[1] + "==")
+            claims = msgspec.json.decode(payload, type=dict[str, Any])
+        except (OSError, ValueError, IndexError, msgspec.MsgspecError):
+            return ""
+        parts = [str(registry.jwt_file), *map(claims.get, ("iss", "aud", "sub"))]
+    return blake2b(repr(parts).encode(), digest_size=16).hexdigest()

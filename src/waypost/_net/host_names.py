@@ -1,0 +1,289 @@
+"""Resolve host names, and keep connecting while the name server is slow or down.
+
+Callers resolve a name first and start their connect timeout afterward. They wait for the first
+lookup of a name. If a later lookup is slow or fails, they use the last known addresses, and the
+lookup finishes in the background (compare "serve-stale" in RFC 8767).
+
+``getaddrinfo`` cannot be canceled, and blocks a thread for many seconds if a name server does not
+respond. The event loop's thread pool is small, is also needed for disk I/O, and delays shutdown
+until its threads finish. Lookups therefore run in their own daemon threads.
+"""
+
+import asyncio
+import contextlib
+import socket
+import sys
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Container, Sequence
+from functools import partial
+from ipaddress import ip_address
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
+
+from waypost._net.name_caches import name_cache
+from waypost._os.threads import start_thread
+
+LOOKUP_TIMEOUT_S: Final = 12.0
+"""How long to wait for the first lookup of a name.
+
+By default, glibc waits 5 s for each name server, so the value allows for two that do not respond.
+"""
+REFRESH_WAIT_S: Final = 0.1
+"""How long to wait for a later lookup before the previous result is used.
+
+A healthy name server responds within this time, so changed addresses take effect immediately.
+"""
+THREADS_MAX: Final = 16
+"""The maximum number of concurrent DNS lookups.
+
+Each lookup blocks a thread, so this limits the number of threads when a name server is slow.
+"""
+NAMES_MAX: Final = 4_096
+"""The number of cached names at which the cache is cleared. The limit bounds memory use."""
+
+_T = TypeVar("_T")
+_Result = tuple[str, ...] | OSError | UnicodeError
+
+
+class _Name:
+    """The latest result for one host name, and the tasks that are waiting for the next result."""
+
+    def __init__(self) -> None:
+        self.result: _Result | None = None
+        self.until_s = 0.0
+        """The time at which the result must be refreshed."""
+        self.is_pending = self.has_thread = False
+        self.waiting: set[asyncio.Future[None]] = set()
+
+
+class LookupPolicy:
+    """Decides which name gets the next thread, and which names survive when the cache is cleared.
+
+    First lookups go before refreshes, because callers wait for them.
+    """
+
+    def __init__(self) -> None:
+        self._new, self._known = OrderedDict[str, None](), OrderedDict[str, None]()
+
+    def push(self, host: str, *, is_new: bool) -> None:
+        """Queue a name. This is called for every request until the lookup starts."""
+        (self._new if is_new else self._known)[host] = None
+
+    def pop(self) -> str | None:
+        """Remove and return the next name, or None if no lookup may start."""
+        queue = self._new or self._known
+        return queue.popitem(last=False)[0] if queue else None
+
+    def done(self, host: str) -> None:
+        """Record that a result of ``pop`` no longer needs a thread."""
+
+    def use(self, host: str) -> None:
+        """Record a request for a name."""
+
+    def retained(self) -> Container[str]:
+        """Return the names that stay in the cache, which must be far fewer than ``NAMES_MAX``."""
+        return ()
+
+
+class HostNames:
+    """A caching resolver that shares one lookup among concurrent requests for the same name."""
+
+    def __init__(
+        self,
+        *,
+        ttl_s: float = 0.0,
+        forgets_deleted: bool = False,
+        policy: LookupPolicy | None = None,
+    ) -> None:
+        """Create a resolver.
+
+        Args:
+            ttl_s: How long a result is used without a new lookup.
+            forgets_deleted: Discard the last known addresses of a name that no longer exists.
+            policy: Divides the threads and the cache among the callers.
+        """
+        self._ttl_s = ttl_s
+        self._forgets_deleted = forgets_deleted
+        self._names: dict[str, _Name] = {}
+        self._policy = policy or LookupPolicy()
+        self._threads = 0
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        """Return the IP addresses of a host.
+
+        Raises:
+            OSError: The lookup failed or timed out, and no earlier addresses are known.
+            UnicodeError: The host name is invalid.
+        """
+        if is_ip_address(host):
+            return (host,)
+        result = await self._result(host) or _timed_out()
+        if isinstance(result, Exception):
+            raise result.with_traceback(None)
+        return result
+
+    def prefetch(self, host: str) -> None:
+        """Start the first lookup of a name in the background."""
+        if not is_ip_address(host) and host not in self._names:
+            self._refresh(host)
+            self._start_threads(asyncio.get_running_loop())
+
+    async def load(self, host: str) -> bool:
+        """Wait for the first lookup of a name, so that ``resolve`` returns promptly afterward.
+
+        Return False if the lookup has no result yet because it was queued behind other lookups.
+        """
+        return self.is_loaded(host) or await self._result(host) is not None
+
+    def is_loaded(self, host: str) -> bool:
+        """Return True if a host needs no lookup, or if its first lookup has finished."""
+        name = self._names.get(host)
+        return is_ip_address(host) or (name is not None and name.result is not None)
+
+    async def _result(self, host: str) -> _Result | None:
+        loop = asyncio.get_running_loop()
+        name = self._refresh(host)
+        if name.is_pending:
+            completed = loop.create_future()
+            name.waiting.add(completed)
+            self._start_threads(loop)
+            has_started = name.has_thread
+            try:
+                wait_s = LOOKUP_TIMEOUT_S if name.result is None else REFRESH_WAIT_S
+                await asyncio.wait([completed], timeout=wait_s)
+            finally:
+                name.waiting.discard(completed)
+            if name.result is None and has_started:
+                name.result = _timed_out()
+        return name.result
+
+    def _refresh(self, host: str) -> _Name:
+        """Queue a lookup, unless one is pending or the result is still valid."""
+        self._policy.use(host)
+        name = self._names.get(host)
+        if name is None:
+            if len(self._names) >= NAMES_MAX:
+                retained, names = self._policy.retained(), self._names.items()
+                self._names = {key: n for key, n in names if n.is_pending or key in retained}
+            name = self._names[host] = _Name()
+        if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():
+            name.is_pending = True
+        if name.is_pending and not name.has_thread:
+            self._policy.push(host, is_new=name.result is None)
+        return name
+
+    def _start_threads(
+        self, loop: asyncio.AbstractEventLoop, *, skips_unused: bool = False
+    ) -> None:
+        while self._threads < THREADS_MAX and (host := self._policy.pop()) is not None:
+            name = self._names[host]
+            if skips_unused and not name.waiting and not isinstance(name.result, tuple):
+                del self._names[host]  # Every task that was waiting for this name has given up.
+                self._policy.done(host)
+                continue
+            name.has_thread = True
+            self._threads += 1
+            try:
+                start_thread(partial(self._look_up, loop, host), "look-up")
+            except RuntimeError as error:  # The process has too many threads, or is exiting.
+                loop.call_soon(self._completed, loop, host, _temporary(error))
+
+    def _look_up(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
+        result: _Result
+        try:
+            found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            result = tuple(dict.fromkeys(str(each[4][0]) for each in found))
+            if sys.platform == "win32":
+                # Most local servers listen only on 127.0.0.1, and Windows takes 2 s to report that
+                # ::1 refuses a connection. That is longer than a client waits for a node.
+                result = tuple(sorted(result, key=lambda address: address == "::1"))
+        except (OSError, UnicodeError) as error:
+            result = error
+        except Exception as error:  # noqa: BLE001
+            result = _temporary(error)  # Gevent's resolver, for example, needs another thread.
+        with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
+            loop.call_soon_threadsafe(self._completed, loop, host, result)
+
+    def _completed(self, loop: asyncio.AbstractEventLoop, host: str, result: _Result) -> None:
+        self._threads -= 1
+        self._policy.done(host)
+        name = self._names[host]
+        if isinstance(result, tuple):
+            name.result = result
+        elif not isinstance(name.result, tuple) or (
+            self._forgets_deleted and getattr(result, "errno", 0) != socket.EAI_AGAIN
+        ):
+            name.result = result.with_traceback(None)
+        name.is_pending = name.has_thread = False
+        name.until_s = loop.time() + self._ttl_s
+        for each in name.waiting:
+            if not each.done():
+                each.set_result(None)
+        self._start_threads(loop, skips_unused=True)
+
+
+def _temporary(error: Exception) -> OSError:
+    return socket.gaierror(socket.EAI_AGAIN, f"The name lookup failed with {error!r}")
+
+
+def _timed_out() -> OSError:
+    return socket.gaierror(socket.EAI_AGAIN, "The name lookup timed out")
+
+
+_SERVER_NAMES: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, HostNames]] = WeakKeyDictionary()
+
+
+def server_names() -> HostNames:
+    """Return the event loop's resolver for the names of nodes and other configured servers.
+
+    Names that clients register use a separate resolver, so they cannot delay these lookups.
+    """
+    loop = asyncio.get_running_loop()
+    if loop not in _SERVER_NAMES:
+        _SERVER_NAMES[loop] = HostNames()
+    return _SERVER_NAMES[loop]
+
+
+async def try_each(addresses: Sequence[str], connect: Callable[[str], Awaitable[_T]]) -> _T:
+    """Call ``connect`` with each address until one call succeeds, and return its result.
+
+    Raises:
+        OSError: The call failed for every address. This is the error for the last address.
+    """
+    for address in addresses[:-1]:
+        with contextlib.suppress(OSError):
+            return await connect(address)
+    return await connect(addresses[-1])
+
+
+async def connect_to_any(
+    protocol: asyncio.BaseProtocol, addresses: Sequence[str], port: int, **tls: Any
+) -> asyncio.Transport:
+    """Connect ``protocol`` to the first address that accepts, and return the transport."""
+    loop = asyncio.get_running_loop()
+    transport, _ = await try_each(
+        addresses, lambda address: loop.create_connection(lambda: protocol, address, port, **tls)
+    )
+    return transport
+
+
+def lookup_allowance_s(host: str) -> float:
+    """Return the time to add to the connect timeout of a library that resolves ``host`` itself."""
+    return 0.0 if is_ip_address(host) else LOOKUP_TIMEOUT_S
+
+
+def address_family(host: str) -> socket.AddressFamily:
+    """Return the socket family for an IP address. A host name counts as IPv4."""
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
+@name_cache(NAMES_MAX)
+def is_ip_address(host: str) -> bool:
+    """Return True if ``host`` is an IP address, which needs no lookup."""
+    if not host[:1].isdigit() and ":" not in host:
+        return False
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True

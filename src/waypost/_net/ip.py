@@ -1,0 +1,27 @@
+"""Parse IP addresses and recognize loopback hosts."""
+
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
+from waypost._net.name_caches import name_cache
+
+Address = IPv4Address | IPv6Address
+
+
+@name_cache(65_536)
+def is_loopback(host: str) -> bool:
+    """Return True if the host is a loopback address or ``localhost``."""
+    found = read_address(host)
+    return host == "localhost" if found is None else found.is_loopback
+
+
+@name_cache(65_536)
+def read_address(text: str) -> Address | None:
+    """Parse an IP address, or return None if the text is not a valid address.
+
+    An IPv4-mapped IPv6 address is returned as IPv4.
+    """
+    try:
+        found = ip_address(text.partition("%")[0])
+    except ValueError:
+        return None
+    return (isinstance(found, IPv6Address) and found.ipv4_mapped) or found

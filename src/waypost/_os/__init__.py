@@ -1,0 +1,4 @@
+"""Helpers for the operating system: forks, threads, signals, tasks, files and safe logging.
+
+The client runs inside applications, so these modules also work under gevent and uWSGI.
+"""

@@ -1,0 +1,62 @@
+"""Finds the cache directory, and reads and writes its files, which other users may reach.
+
+A cache file decides where calls go during an outage, and its checksum only detects damage.
+"""
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+
+def open_cache_file(path: Path) -> BinaryIO:
+    """Open a file for reading if only this user or root could have written it.
+
+    Raises:
+        OSError: The file cannot be opened, or cannot be trusted.
+    """
+    if not hasattr(os, "geteuid"):  # On Windows, the mode does not show who may write.
+        return path.open("rb")
+    # Check the open file, because another user could replace the path. A pipe must not block.
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    status = os.fstat(descriptor)
+    is_private = status.st_uid in (0, os.geteuid()) and not status.st_mode & 0o022
+    if is_private and stat.S_ISREG(status.st_mode):
+        return os.fdopen(descriptor, "rb")
+    os.close(descriptor)
+    raise PermissionError(
+        "Another user could have written the file. Give each user its own cache directory."
+    )
+
+
+def replace_cache_file(path: Path, content: bytes) -> None:
+    """Atomically replace a file with one that only this user can read. The file is not synced."""
+    temporary = path.with_suffix(f".{os.urandom(8).hex()}.tmp")
+    try:
+        with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.write(content)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def directory_default() -> Path | None:
+    """Return the default cache directory, per the XDG Base Directory Specification and systemd."""
+    of_unit = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
+    for base in map(Path, (os.environ.get("XDG_CACHE_HOME", ""), of_unit)):
+        if base.is_absolute():
+            return base / "waypost"
+    with suppress(RuntimeError, OSError):  # A container's user may have no home.
+        directory = Path.home() / ".cache" / "waypost"
+        existing = next(filter(Path.exists, (directory, *directory.parents)), directory)
+        if os.access(existing, os.W_OK | os.X_OK):
+            return directory
+    return temporary_directory()
+
+
+def temporary_directory() -> Path | None:
+    """Return the directory for a user without a home. Another user may have taken its name."""
+    base = Path(os.environ.get("TMPDIR") or "/tmp")
+    user = getattr(os, "geteuid", None)
+    return base / f"waypost-{user()}" if user else None

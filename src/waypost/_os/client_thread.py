@@ -1,0 +1,304 @@
+"""The background thread and event loop that all clients of a process share.
+
+Leases are renewed on this loop, so a busy application loop cannot get an instance evicted. Both
+blocking and asyncio callers submit their work to this loop.
+
+The thread runs while any client is open, and clients that are still open at exit are closed
+automatically. The thread does not survive a fork. In the child, inherited clients raise
+``Unavailable``, and opening a new client starts a new thread.
+"""
+
+import asyncio
+import atexit
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import wraps
+from time import monotonic
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
+
+from waypost._os.forks import after_fork, pause_during_forks
+from waypost._os.safe_logging import log
+from waypost._os.threads import (
+    OsFuture,
+    OsLock,
+    has_greenlets,
+    refuse_eventlet,
+    start_thread,
+    unpatched,
+)
+from waypost.errors import Invalid, Unavailable
+
+_T = TypeVar("_T")
+_P = ParamSpec("_P")
+CLOSED: Final = "The client is closed. Open a new one with waypost.connect()."
+INHERITED: Final = (
+    "The client was inherited from the parent process and cannot be used after a fork. Open a "
+    "new one with waypost.connect()."
+)
+STOP_S: Final = 5.0
+"""How long to wait for open clients to close when the process exits.
+
+Closing a client involves several timeouts, and this value exceeds their sum.
+"""
+SHUTDOWN_TIMEOUT_S: Final = 1.0
+"""How long the client thread waits for unfinished tasks before it exits.
+
+These tasks normally finish immediately, so a short timeout is enough.
+"""
+
+
+class ClientLoop:
+    """An event loop that runs clients, with methods to submit work from other threads."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._lock = OsLock()
+        self._why_not = ""
+        """The reason why the loop rejects new work, or "" while it accepts work."""
+
+    @property
+    def is_here(self) -> bool:
+        """Whether the caller is running on this loop."""
+        try:
+            return asyncio.get_running_loop() is self.loop
+        except RuntimeError:  # This thread has no running loop.
+            return False
+
+    async def run(self, what: Coroutine[Any, Any, _T]) -> _T:
+        """Run a coroutine on this loop and await its result. Cancellation is propagated."""
+        if self.is_here:
+            return await what
+        return await asyncio.wrap_future(self.submit(what))
+
+    def wait(self, what: Coroutine[Any, Any, _T]) -> _T:
+        """Run a coroutine on this loop, and block until it finishes. An interrupt cancels it."""
+        try:
+            refuse_eventlet()  # Eventlet may have patched the process after the client was opened.
+        except Invalid:
+            what.close()
+            raise
+        future = self.submit(what)
+        try:
+            if has_greenlets():
+                future.wait()
+            return future.result()
+        finally:
+            future.cancel()
+
+    def call(self, what: Callable[[], _T]) -> _T:
+        """Call a non-blocking function on this loop, and return its result."""
+        if self.is_here:
+            return what()
+
+        async def call() -> _T:
+            return what()
+
+        return self.wait(call())
+
+    def soon(self, what: Callable[[], object]) -> None:
+        """Call a function on this loop without waiting, after any work submitted earlier."""
+        if self.is_here:
+            what()
+            return
+        with self._lock:
+            if self._why_not:
+                raise Unavailable(self._why_not)
+            self.loop.call_soon_threadsafe(what)
+
+    def submit(self, what: Coroutine[Any, Any, _T]) -> OsFuture[_T]:
+        """Start a coroutine on this loop, or raise ``Unavailable`` if the loop has stopped."""
+        with self._lock:
+            if not self._why_not:
+                future: OsFuture[_T] = OsFuture()
+                self.loop.call_soon_threadsafe(_start, what, future)
+                return future
+        what.close()
+        raise Unavailable(self._why_not)
+
+    def end(self, why: str) -> None:
+        """Reject all further work, with ``why`` as the error message."""
+        with self._lock:
+            self._why_not = self._why_not or why
+
+    def end_in_child(self) -> None:
+        """Reject all further work. This is called in a forked child, which has no client thread."""
+        self._lock = OsLock()  # Another thread may have held the lock during the fork.
+        self.end(INHERITED)
+
+
+def _start(what: Coroutine[Any, Any, _T], future: OsFuture[_T]) -> None:
+    """Run a coroutine as a task of the running loop, and link the task with a future."""
+    task = asyncio.create_task(what)
+
+    def finish(_: object) -> None:
+        if task.cancelled():
+            future.cancel()
+        elif future.set_running_or_notify_cancel():
+            if (error := task.exception()) is None:
+                future.set_result(task.result())
+            else:
+                future.set_exception(error)
+
+    def cancel(_: object) -> None:
+        if future.cancelled():
+            with suppress(RuntimeError):  # The loop may already be closed.
+                task.get_loop().call_soon_threadsafe(task.cancel)
+
+    if future.cancelled():
+        task.cancel()
+    task.add_done_callback(finish)
+    future.add_done_callback(cancel)
+
+
+class OnClientLoop(Protocol):
+    """An object whose methods run on a client loop."""
+
+    _client_loop: ClientLoop
+
+
+def client_loop_of(owner: OnClientLoop) -> ClientLoop:
+    """Return the ``ClientLoop`` that an object stores in its private ``_client_loop`` attribute."""
+    return owner._client_loop  # pyright: ignore[reportPrivateUsage]
+
+
+class Client(OnClientLoop, Protocol):
+    """A client that the thread closes when the process exits."""
+
+    async def close(self) -> None:
+        """Close the client."""
+        ...
+
+
+_L = TypeVar("_L", bound=OnClientLoop)
+_C = TypeVar("_C", bound=Client)
+
+
+def on_client_loop(
+    method: Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]],
+) -> Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]]:
+    """Decorate an async method to run on the client loop, regardless of where it is awaited."""
+
+    @wraps(method)
+    async def run(self: _L, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        return await client_loop_of(self).run(method(self, *args, **kwargs))
+
+    return run
+
+
+class ClientThread(ClientLoop):
+    """The shared client thread, which runs while ``count`` is greater than 0."""
+
+    def __init__(self) -> None:
+        # Use the standard event loop even if uvloop is installed. A forked child process inherits
+        # this loop and then abandons it, and abandoning a uvloop loop is not safe.
+        super().__init__(asyncio.SelectorEventLoop(unpatched("selectors", "DefaultSelector")()))
+        self.loop.set_exception_handler(
+            lambda _, context: log.error(context["message"], exc_info=context.get("exception"))
+        )
+        self.clients: set[Client] = set()
+        self.count = 0
+        """The number of clients that are open or being opened."""
+        self.has_ended = start_thread(self._serve, "waypost client")
+
+    def stop(self) -> None:
+        """Stop the thread after it finishes the work that was already submitted."""
+        self.end(CLOSED)
+        self.loop.call_soon_threadsafe(self.loop.stop)
+
+    def _serve(self) -> None:
+        asyncio.set_event_loop(self.loop)
+        self.loop.run_forever()
+        if left := asyncio.all_tasks(self.loop):  # Let the tasks of closed clients finish.
+            self.loop.run_until_complete(asyncio.wait(left, timeout=SHUTDOWN_TIMEOUT_S))
+        for task in asyncio.all_tasks(self.loop):
+            task.cancel()
+        self.loop.run_until_complete(asyncio.sleep(0))
+        self.loop.close()
+
+
+class _Threads:
+    """Starts and stops the client thread of this process by reference counting."""
+
+    def __init__(self) -> None:
+        self._lock = OsLock()
+        self._thread: ClientThread | None = None
+        self._inherited: list[ClientThread] = []
+        """The thread objects that were inherited from the parent process.
+
+        This list holds references to them so that they are not garbage collected.
+        """
+
+    def enter(self) -> ClientThread:
+        """Return the thread, starting it if necessary. Pair each call with ``leave``."""
+        with self._lock:
+            thread = self._thread = self._thread or ClientThread()
+            thread.count += 1
+        return thread
+
+    def leave(self, thread: ClientThread) -> None:
+        """Decrement the thread's reference count, and stop the thread if the count reaches zero."""
+        with self._lock:
+            thread.count -= 1
+            if thread.count:
+                return
+            self._thread = None
+        thread.stop()
+
+    def close_all(self) -> None:
+        """Close all clients at process exit."""
+        thread = self._thread
+        if thread is None:
+            return
+        with suppress(Unavailable):  # The thread may have just stopped.
+            ends_s = monotonic() + STOP_S
+            for future in [thread.submit(client.close()) for client in list(thread.clients)]:
+                future.wait(max(0.0, ends_s - monotonic()))
+        thread.has_ended.wait(SHUTDOWN_TIMEOUT_S)
+
+    def run_soon(self, what: Callable[[], object]) -> bool:
+        """Call a function on the thread without waiting. Return False if no thread is running."""
+        with suppress(Unavailable):
+            if (thread := self._thread) is not None:
+                thread.soon(what)
+                return True
+        return False
+
+    def leave_behind(self) -> None:
+        """Reset the state after a fork, because the client thread does not exist in the child."""
+        self._lock = OsLock()
+        if self._thread is not None:
+            self._thread.end_in_child()
+            self._inherited.append(self._thread)
+            self._thread = None
+
+
+_threads = _Threads()
+close_all_clients: Final = _threads.close_all
+atexit.register(close_all_clients)
+after_fork(_threads.leave_behind)
+pause_during_forks(_threads.run_soon)
+
+
+def open_client(open_it: Callable[[ClientLoop], _C]) -> _C:
+    """Open a client on the shared client thread."""
+    refuse_eventlet()
+    thread = _threads.enter()
+
+    def begin() -> _C:
+        client = open_it(thread)
+        thread.clients.add(client)
+        return client
+
+    try:
+        return thread.call(begin)
+    except BaseException:
+        _threads.leave(thread)
+        raise
+
+
+def has_closed(client: Client) -> None:
+    """Remove a closed client, and stop the thread if no clients remain."""
+    thread = client_loop_of(client)
+    if isinstance(thread, ClientThread) and client in thread.clients:
+        thread.clients.discard(client)
+        _threads.leave(thread)

@@ -1,0 +1,72 @@
+"""Runs the client's background work, and logs and restarts work that raises an exception.
+
+No caller waits for this work, so a failure would otherwise leave a provider unregistered without
+any message. The work must be able to start again after an exception at any point.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any, Final, TypeVar
+
+from waypost._os.safe_logging import report_fault
+
+_T = TypeVar("_T")
+
+RESTART_S: Final = 1.0
+"""The delay before a restart. It is shorter than a lease, and a lasting fault costs little CPU."""
+
+
+def start_task(name: str, work: Callable[[], Awaitable[_T]]) -> asyncio.Task[_T]:
+    """Start ``supervise`` as a task of the running loop."""
+    return asyncio.create_task(supervise(name, work), name=f"waypost {name}")
+
+
+async def supervise(name: str, work: Callable[[], Awaitable[_T]]) -> _T:
+    """Run ``work`` until it returns or is canceled."""
+    while True:
+        try:
+            return await work()
+        except Exception:  # noqa: BLE001
+            report_fault(f"the {name} task")
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise asyncio.CancelledError  # The exception has replaced the cancellation.
+        await asyncio.sleep(RESTART_S)
+
+
+async def cancel_and_wait(task: "asyncio.Task[Any]") -> None:
+    """Cancel a task and wait for it, discarding any exception that it raised."""
+    task.cancel()
+    await asyncio.wait([task])
+    if not task.cancelled():
+        task.exception()
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
+    """Wait until an event is set or the timeout expires, and clear the event."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    event.clear()
+
+
+def _repair_cancellation() -> None:
+    """Make ``asyncio.CancelledError`` the class that futures raise, which it normally is.
+
+    If gevent is installed, ``ddtrace-run`` imports asyncio and unloads it. On Python 3.11, the C
+    futures keep the class from that import, so every timeout would end its task without a message.
+    """
+    loop: Any = SimpleNamespace(get_debug=bool)
+    future: asyncio.Future[None] = asyncio.Future(loop=loop)
+    future.cancel()
+    try:
+        future.result()
+    except BaseException as error:
+        if type(error).__name__ != "CancelledError":
+            raise
+        for module in asyncio, asyncio.exceptions:
+            vars(module)["CancelledError"] = type(error)
+
+
+_repair_cancellation()

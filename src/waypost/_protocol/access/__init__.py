@@ -1,0 +1,1 @@
+"""Identities, credentials, certificates, and the connection strings that carry them."""

@@ -1,0 +1,190 @@
+"""Parse and format the connection strings that 'waypost allow' prints.
+
+The following forms are accepted:
+
+    wpt_...@10.0.0.1:8300,10.0.0.2:8300#f00d...    a token, addresses and a fingerprint
+    wpt_...@10.0.0.1:8300/staging#f00d...          the same with a default namespace
+    jwt:/run/token@10.0.0.1:8300#f00d...           a file with a JWT to log in with
+    @/run/secrets/waypost                          a file that contains a connection string
+    10.0.0.1:8300                                  addresses only
+
+If the string has a fingerprint, the client uses TLS and connects only to nodes of that registry.
+Tokens are secret, so they never appear in a repr or an error message.
+"""
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from waypost._connection_files import read_connection_file
+from waypost._os.concealed import clearing_locals, conceal, reveal
+from waypost._protocol.access.addresses import Address, parse_addresses
+from waypost._protocol.access.credentials import is_random, validate_token, without_misplaced_secret
+from waypost._protocol.access.static_instances import is_static
+from waypost.errors import Invalid, Unavailable, redacted
+from waypost.model import validate_namespace
+
+_SCHEME: Final = "waypost://"
+_JWT: Final = "jwt:"
+_VARIABLE: Final = "WAYPOST="
+"""The prefix that 'waypost allow' prints before a connection string.
+
+The parser strips this prefix, so users can save the command's output to a file without editing it.
+"""
+
+_SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
+_WITH_NAMESPACE: Final = re.compile(r"(.*[^/])/([\w-]{1,63})")
+_FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
+
+
+class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A parsed connection string."""
+
+    addresses: tuple[Address, ...]
+    token: str = ""
+    fingerprint: str = ""
+    """The fingerprint of the registry's public key.
+
+    If a fingerprint is set, the client connects only to nodes whose certificate matches the
+    fingerprint.
+    """
+    namespace: str = ""
+    """The default namespace for the names of services, or "" if the string sets none."""
+    jwt_file: Path | None = None
+    """The file with the JWT that the client exchanges for a token, or None."""
+    file: Path | None = None
+    """The file from which the connection string was loaded, or None if it was passed directly."""
+
+    def __repr__(self) -> str:
+        return f"ConnectionString({','.join(map(str, self.addresses))!r})"
+
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        """Replace msgspec's method, with which Rich would show every field."""
+        return [("addresses", self.addresses)]
+
+    def present(self) -> "ConnectionString":
+        """Return the up-to-date connection string.
+
+        If the string was loaded from a file, read the file again, because the token may have been
+        replaced.
+
+        Raises:
+            Unavailable: The file cannot be read or parsed.
+        """
+        if self.file is None:
+            return self
+        try:
+            return parse_connection_string(f"@{self.file}")
+        except Invalid as error:
+            raise Unavailable(error.message) from None
+
+
+def parse_connection_string(text: str) -> ConnectionString:
+    """Parse a connection string, or load it from a file if the text is ``@path``.
+
+    Raises:
+        Invalid: The string is malformed, or the file cannot be read.
+        Unauthenticated: The token is truncated or mistyped.
+    """
+    text = conceal(text)
+    with clearing_locals():
+        return _load(reveal(text).strip())
+
+
+def _load(text: str) -> ConnectionString:
+    if not text.startswith("@"):
+        return _parse(text.removeprefix(_VARIABLE))
+    file = Path(text[1:])
+    try:
+        found = _parse(read_connection_file(str(file)).strip().removeprefix(_VARIABLE))
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "not a text file"
+        fix = "It should contain the connection string printed by 'waypost allow'."
+        if text.startswith("@/proc/"):
+            fix = (
+                "This process has lost the private file of 'waypost run'. Save the token in a file "
+                "that it can read, and set WAYPOST=@FILE."
+            )
+        raise Invalid(
+            f"The file {without_misplaced_secret(str(file))} cannot be read ({why}). {fix}",
+            field="address",
+        ) from None
+    return msgspec.structs.replace(found, file=file)
+
+
+def connection_text(
+    token: str, addresses: Iterable[object], fingerprint: str, namespace: str = ""
+) -> str:
+    """Format a connection string, omitting the parts that are empty."""
+    text = f"{token}@{','.join(map(str, addresses))}{namespace and '/'}{namespace}#{fingerprint}"
+    return text.removeprefix("@").removesuffix("#")
+
+
+def without_token(text: str) -> str:
+    """Return a connection string with its secrets removed, so that it is safe to display."""
+    if text.startswith("@"):
+        return without_misplaced_secret(redacted(text))
+    shown = text.rpartition("@")[2].partition("#")[0]
+    return redacted(",".join("..." if is_random(each) else each for each in shown.split(",")))
+
+
+def may_have_token(text: str) -> bool:
+    """Return True if a connection string, even a malformed one, appears to contain a token."""
+    return not text.startswith(_JWT) and without_token(text) != text.partition("#")[0]
+
+
+def _parse(text: str) -> ConnectionString:
+    if is_static(text):
+        raise Invalid(
+            "A 'static:' address lists instances, but this operation requires a registry. Use "
+            "the registry's 'host:port'.",
+            field="address",
+        )
+    token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
+    jwt_file = None
+    if token.startswith(_JWT):
+        jwt_file, token = Path(token.removeprefix(_JWT)), ""
+    elif at:
+        try:
+            validate_token(token)
+        except Invalid:
+            raise Invalid(
+                "The text before '@' is not a valid token. Use the connection string printed by "
+                "'waypost allow'.",
+                field="token",
+            ) from None
+    elif _SECRET.search(rest):
+        raise Invalid(
+            "The connection string has a token but no address. Copy the entire string, which has "
+            "the form 'TOKEN@HOST:PORT#FINGERPRINT'.",
+            field="address",
+        )
+    else:
+        rest = text
+    addresses, mark, fingerprint = rest.partition("#")
+    if mark and not _FINGERPRINT.fullmatch(fingerprint):
+        raise Invalid(
+            "The registry fingerprint after '#' must have 32 hexadecimal digits. Copy the entire "
+            "connection string.",
+            field="address",
+        )
+    if jwt_file is not None and not fingerprint:
+        raise Invalid(
+            "A JWT is sent only to a verified registry. Append '#' and the fingerprint that "
+            "'waypost trust add' printed.",
+            field="address",
+        )
+    namespace = ""
+    # A misplaced secret stays in the addresses, whose parser refuses it without quoting it.
+    if (found := _WITH_NAMESPACE.fullmatch(addresses)) and not is_random(found[2]):
+        addresses, namespace = found.groups()
+    return ConnectionString(
+        addresses=parse_addresses(addresses),
+        namespace=namespace and validate_namespace(namespace),
+        token=token,
+        fingerprint=fingerprint,
+        jwt_file=jwt_file,
+    )

@@ -1,0 +1,336 @@
+"""Identities, their grants, and the tokens that authenticate them.
+
+The registry stores only the SHA-256 hash of a token. A token has at least 120 random bits, so it
+cannot be recovered from its hash, and failed attempts need no rate limit.
+
+Grants refer to services by their canonical catalog names. A pattern that ends in ``*`` matches
+the names with that prefix in one namespace. That is the identity's own, unless a pattern for
+services starts with ``NAMESPACE/``, or with ``/`` for none. Only a pattern that starts with ``*/``
+applies to every namespace.
+"""
+
+import re
+from collections.abc import Callable, Collection
+from functools import partial
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.access.claims import Claims
+from waypost._protocol.access.credentials import (
+    DNS,
+    TOKEN_PREFIX,
+    WITHOUT_TOKEN,
+    AuthMode,
+    secret_text,
+)
+from waypost._protocol.access.key_names import full_key
+from waypost.errors import Invalid, shortened
+from waypost.model import (
+    is_lane,
+    namespace_of,
+    qualified,
+    split_lane,
+    validate_namespace,
+    validate_service,
+)
+from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
+
+IDENTITIES_MAX: Final = 16_000
+"""The maximum number of identities.
+
+Changing one identity requires a scan of all identities, so the limit keeps such changes fast.
+One trust rule can have 7,500, which is enough for the agents of 5,000 machines and their turnover.
+"""
+CREDENTIALS_MAX: Final = 4
+"""The maximum number of tokens per identity.
+
+An identity needs several tokens during a rotation, because the old tokens stay valid for a while.
+"""
+OPERATOR: Final = "operator"
+"""The identity of clients that have the cluster secret or connect through a node's Unix socket."""
+ANY_NAMESPACE: Final = "*/"
+"""The prefix of a pattern that applies to every namespace."""
+EVERYTHING: Final = "*/*"
+"""The pattern for all services or keys of all namespaces."""
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+
+class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The permissions of an identity, as lists of names or prefix patterns."""
+
+    register: tuple[str, ...] = ()
+    """The services whose instances the identity may register, update and deregister."""
+    resolve: tuple[str, ...] = ()
+    """The services whose instances the identity may look up."""
+    operate: tuple[str, ...] = ()
+    """The services whose instances the identity may drain and remove, regardless of owner."""
+    keys: tuple[str, ...] = ()
+    """The keys that the identity may read, write and lock."""
+    keys_read: tuple[str, ...] = ()
+    """The keys that the identity may read."""
+    admin: bool = False
+    """Whether the identity has all permissions, including the right to manage identities."""
+    agent: tuple[str, ...] = ()
+    """The machines for which the identity may run ``waypost agent``."""
+    viewer: bool = False
+    """Whether the identity may read everything except keys and backups."""
+    nomad: tuple[str, ...] = ()
+    """The machines on which the identity may remove the services of Nomad's jobs."""
+    lanes: tuple[str, ...] = ()
+    """The services whose instances the identity may register, but only in a lane."""
+    namespace: str = ""
+    """The default namespace, which also applies to the services and keys in these grants."""
+
+
+class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The times from which a token's deadline is restored if a wrong clock measured a downtime."""
+
+    latest_ms: int
+    """The cluster time at which the token would expire if downtime did not count."""
+    until_wall_ms: int
+    """The Unix time at which the token expires, by the clock before the latest downtime."""
+    began_wall_ms: int
+    """The Unix time at which the token's first downtime began."""
+    ended_ms: int
+    """The cluster time at which the latest downtime ended."""
+
+
+class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The hash of a token that authenticates an identity."""
+
+    sha256: bytes
+    until_ms: int = 0
+    """The cluster time at which the token expires, or 0 if it never expires."""
+    is_logged_out: bool = False
+    """Whether the holder has ended the token, which then does not count as expired."""
+    downtime: Downtime | None = None
+    claims: Claims = {}
+    """The claims that a trust rule has accepted. They are checked again if the rule changes."""
+    is_shared: bool = False
+    """Whether several logins may have received the token, so that a logout must not end it."""
+
+    @property
+    def latest_ms(self) -> int:
+        """The latest value that a correction of the wall clock can give to ``until_ms``."""
+        return self.until_ms if self.downtime is None else self.downtime.latest_ms
+
+
+class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A named service, program or person, with its grants and credentials."""
+
+    name: str
+    grants: Grants
+    generation: int
+    """A version number that changes whenever the grants or credentials change."""
+    credentials: tuple[Credential, ...] = ()
+    expired: tuple[Credential, ...] = ()
+    """The tokens that have recently expired, oldest first. They authenticate nobody."""
+    is_revoked: bool = False
+    """Whether a workload has lost its trust rule, and exists only until its resources are gone."""
+    lifetime_ms: int = 0
+    """The lifetime that an admin has set, or 0. A rotation applies it to the new token."""
+
+
+class Whoami(msgspec.Struct, frozen=True, gc=False):
+    """The identity of a connection, as the node sees it."""
+
+    identity: str
+    """The name, or "" for a client without a token while authentication is not enforced."""
+    grants: Grants
+    mode: AuthMode
+    token_left_ms: int = 0
+    """The time until the token expires, or 0 if it never expires."""
+
+
+class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The limits on the resources that one tenant may store in the registry."""
+
+    instances: int
+    checks: int
+    bytes: int
+
+
+IMPLIED: Final = {DNS: Identity(DNS, Grants(resolve=("*",)), 0)}
+"""The default definitions of built-in identities.
+
+An admin can override a default by creating an identity with the same name.
+"""
+
+
+def covers(patterns: Collection[str], name: str) -> bool:
+    """Return True if any of the patterns matches the name."""
+    return name in patterns or covers_all(patterns, name)
+
+
+def covers_service(patterns: Collection[str], name: str) -> bool:
+    """Return True if any of the patterns matches a service. A service includes its lanes.
+
+    The empty name stands for the services of all namespaces.
+    """
+    if not name or not patterns:
+        return EVERYTHING in patterns
+    if name in patterns:
+        return True
+    namespace = namespace_of(name)
+    for each in patterns:
+        if each.startswith(ANY_NAMESPACE):
+            pattern = namespace + each[1:] if namespace else each[2:]
+        elif namespace_of(pattern := each.removeprefix("/")) != namespace:
+            continue
+        if pattern.endswith("*"):
+            if name.startswith(pattern[:-1]):
+                return True
+        elif pattern in (name, split_lane(name)[0]):
+            return True
+    return False
+
+
+def covers_namespace(patterns: Collection[str], namespace: str) -> bool:
+    """Return True if one of the patterns matches every service of a namespace, which may be ""."""
+    is_named = f"{namespace}/*" in patterns or (not namespace and "*" in patterns)
+    return is_named or EVERYTHING in patterns
+
+
+def key_patterns(patterns: Collection[str], own_namespace: str, key: str) -> list[str]:
+    """Return the full forms of an identity's key patterns that apply to a full key's namespace."""
+    namespace = namespace_of(key)
+    return [
+        full_key(each.removeprefix(ANY_NAMESPACE), namespace)
+        for each in patterns
+        if namespace == own_namespace or each.startswith(ANY_NAMESPACE)
+    ]
+
+
+def may_register(grants: Grants, name: str) -> bool:
+    """Return True if the grants allow registering under a name, which may have a lane."""
+    return covers_service(grants.register, name) or (
+        is_lane(name) and covers_service(grants.lanes, name)
+    )
+
+
+def covers_all(patterns: Collection[str], beginning: str) -> bool:
+    """Return True if one of the patterns matches every name with the given prefix."""
+    for pattern in patterns:  # noqa: SIM110 - this is a hot path, and any() is twice as slow
+        if pattern.endswith("*") and beginning.startswith(pattern[:-1]):
+            return True
+    return False
+
+
+def grants_text(grants: Grants) -> str:
+    """Describe grants as a phrase that completes the sentence "The identity may ..."."""
+    by_permission = {
+        "register": grants.register,
+        "register lanes of": grants.lanes,
+        "resolve": grants.resolve,
+        "operate": grants.operate,
+        "use the keys": grants.keys,
+        "read the keys": grants.keys_read,
+        "run the agent of": grants.agent,
+        "remove Nomad's services on": grants.nomad,
+    }
+    phrases = ["do everything"] if grants.admin else []
+    phrases += ["view everything except keys and backups"] if grants.viewer else []
+    phrases += [
+        f"{permission} {' '.join(names)}" for permission, names in by_permission.items() if names
+    ]
+    text = "; ".join(phrases) or "do nothing"
+    return f"{text} (default namespace {grants.namespace})" if grants.namespace else text
+
+
+def validate_identity_name(name: str) -> None:
+    """Raise ``Invalid`` unless the text is a valid identity name."""
+    if not _NAME.fullmatch(name):
+        raise Invalid(
+            f"{shortened(name, 80)!r} is not a valid identity name. Use 1 to 64 letters, digits, "
+            "'.', '_' or '-', starting with a letter or a digit.",
+            field="name",
+        )
+    if name == OPERATOR:
+        raise Invalid(
+            f"The name {name!r} is reserved for holders of the cluster secret. Choose another "
+            "name.",
+            field="name",
+        )
+
+
+def validate_identity(name: str, grants: Grants) -> Grants:
+    """Validate an identity that an admin defines, and return its canonical grants."""
+    validate_identity_name(name)
+    if name in WITHOUT_TOKEN and grants.admin:
+        raise Invalid("An identity without a token cannot be an admin.", field="admin")
+    return validate_grants(grants)
+
+
+def validate_grants(grants: Grants) -> Grants:
+    """Validate grants and return them with canonical, sorted names.
+
+    Raises:
+        Invalid: There are too many patterns, or a pattern is malformed.
+    """
+    names = (grants.register, grants.resolve, grants.operate, grants.keys, grants.keys_read)
+    if sum(map(len, (*names, grants.agent, grants.nomad, grants.lanes))) > PATTERNS_MAX:
+        raise Invalid(
+            f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
+            "prefix, and grant that prefix followed by '*'.",
+            field="grants",
+        )
+    if grants.nomad and not grants.resolve:
+        raise Invalid(
+            "Nomad removes only the services that it can see. Add --resolve '*' to --nomad.",
+            field="grants",
+        )
+    namespace = grants.namespace and validate_namespace(grants.namespace)
+    of_service = partial(_of_service, namespace)
+    return msgspec.structs.replace(
+        grants,
+        namespace=namespace,
+        register=_canonical(grants.register, of_service),
+        lanes=_canonical(grants.lanes, of_service),
+        resolve=_canonical(grants.resolve, of_service),
+        operate=_canonical(grants.operate, of_service),
+        keys=_canonical(grants.keys, _of_key),
+        keys_read=_canonical(grants.keys_read, _of_key),
+        agent=_canonical(grants.agent, str),
+        nomad=_canonical(grants.nomad, str),
+    )
+
+
+def _of_service(namespace: str, pattern: str) -> str:
+    full = qualified(pattern, namespace)
+    full = full.lower() if full.endswith("*") else validate_service(full)
+    # Keep the slash for "no namespace", so that validating the result again does not change it.
+    return full if qualified(full, namespace) == full else f"/{full}"
+
+
+def _of_key(pattern: str) -> str:
+    """Expand a key pattern with a trailing slash, such as ``ci/``, to match all keys below it."""
+    return pattern + "*" if pattern.endswith("/") else pattern
+
+
+def _canonical(patterns: tuple[str, ...], canonical: Callable[[str], str]) -> tuple[str, ...]:
+    return tuple(sorted({canonical(_checked(pattern)) for pattern in patterns}))
+
+
+def _checked(pattern: str) -> str:
+    if len(pattern) > PATTERN_CHARS_MAX:
+        raise Invalid(
+            f"The grant {shortened(pattern, 40)!r} is longer than {PATTERN_CHARS_MAX} characters. "
+            "Use a shorter name or a prefix followed by '*'.",
+            field="grants",
+        )
+    return pattern
+
+
+# Tokens
+
+
+def token_of(random: bytes) -> str:
+    """Encode 256 random bits as a token."""
+    return secret_text(TOKEN_PREFIX, random)
+
+
+def sha256_of(token: str) -> bytes:
+    """Return the hash under which the registry stores a token."""
+    return sha256(token.encode()).digest()

@@ -1,0 +1,294 @@
+"""Trust rules, which map the claims of a JSON Web Token (JWT) to an identity and its grants.
+
+The identity of a workload is named ``NAME@RULE``. An admin cannot create a name that contains '@',
+so a login never takes over an identity that has a permanent token. All subjects that a rule maps to
+one name share that identity.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+import msgspec
+
+from waypost._net.ip import is_loopback
+from waypost._protocol.access.claims import (
+    NAME,
+    Claims,
+    are_disjoint,
+    compile_glob,
+    fixes_first_part,
+    validate_claim,
+)
+from waypost._protocol.access.identities import Grants, validate_grants
+from waypost.errors import Invalid
+from waypost.model._limits import NODE_CHARS_MAX
+
+RULES_MAX: Final = 64
+"""The maximum number of trust rules. Each login compares its JWT with all of them."""
+PRECEDENTS_MAX: Final = 2 * RULES_MAX
+"""The number of precedents that a rule retains, which covers two keys against all other rules."""
+CLAIMS_MAX: Final = 8
+"""The maximum number of claims that a rule requires, which bounds the work for a login."""
+LIFETIME_MS: Final = 900_000
+"""The default for the longest time that a token outlives its login.
+
+A client renews when five minutes or more are left, which outlasts a failover.
+"""
+LEEWAY_MS: Final = 60_000
+"""The default for the tolerated difference between clocks. It covers a machine without NTP."""
+_LEEWAYS_MS: Final = range(3_600_000 + 1)
+"""The allowed leeways. A longer one would outlast most JWTs."""
+_LIFETIMES_MS: Final = range(3_000, 365 * 86_400_000 + 1)
+"""The allowed lifetimes. A shorter one leaves no time to renew. Nomad never renews its tokens."""
+_SERVICE_NAME: Final = "[a-z0-9][a-z0-9_-]{0,62}"
+"""The text that ``{name}`` matches if it becomes a part of a service name.
+
+Service names ignore case, so uppercase letters would give two subjects the same service. With dots,
+a name could select a namespace or a site.
+"""
+_NAMESPACE: Final = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+"""The text that ``{name}`` matches if it becomes a part of a namespace, which is a DNS label."""
+_HOST_NAME: Final = f"[a-z0-9][a-z0-9._-]{{0,{NODE_CHARS_MAX - 1}}}"
+"""The text that ``{name}`` matches otherwise, which includes the names of machines."""
+_OWNER_CLAIMS: Final = {
+    "https://token.actions.githubusercontent.com": (
+        *("repository_owner", "repository_owner_id", "repository", "repository_id"),
+        *("enterprise", "enterprise_id", "sub"),
+    ),
+    "https://gitlab.com": ("namespace_path", "namespace_id", "project_path", "project_id", "sub"),
+}
+"""The public issuers, each with the claims whose value starts with a repository's owner."""
+_RULE_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
+_TRUST_DOMAIN: Final = re.compile(r"spiffe://[^/]+")
+
+
+class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The JWTs that may log in, and the grants that they receive."""
+
+    name: str
+    issuer: str
+    audience: str
+    claims: str | tuple[tuple[str, str], ...]
+    """The name and the glob of each required claim, or only the glob of the subject."""
+    grants: Grants
+    """The grants, in which ``{name}`` stands for the matched part of a claim."""
+    lifetime_ms: int = LIFETIME_MS
+    jwks_file: str = ""
+    """The file on each node that holds the issuer's keys, or "" to use OIDC discovery."""
+    ca_file: str = ""
+    """The file on each node that holds the CA for discovery, or "" for the system's CAs."""
+    token_file: str = ""
+    """The file on each node that holds a bearer token for discovery, or "" to send none."""
+    lowercases_name: bool = False
+    """Whether ``{name}`` also matches uppercase letters, and converts them to lowercase."""
+    jwks_url: str = ""
+    """The URL of the issuer's keys, or "" to use the file or OIDC discovery."""
+    leeway_ms: int = LEEWAY_MS
+    """How long a JWT is accepted before and after its period of validity."""
+    serial: int = 0
+    """A number that changes with the rule and on a revocation, so that logins get new tokens."""
+    since: int = 0
+    """The serial with which the rule was added or last widened. The oldest rule gets a login."""
+    precedents: tuple[str, ...] = ()
+    """A digest for each older rule and each key of this rule that the older one did not have."""
+
+    @property
+    def globs(self) -> tuple[tuple[str, str], ...]:
+        """The name and the glob of each required claim. One glob may contain ``{name}``."""
+        return (("sub", self.claims),) if isinstance(self.claims, str) else self.claims
+
+    @property
+    def key_source(self) -> tuple[str, ...]:
+        """The fields that select the rule's keys."""
+        return self.issuer, self.jwks_file, self.jwks_url, self.ca_file, self.token_file
+
+    @property
+    def as_issued(self) -> "TrustRule":
+        """The rule without the state that logins change, on which no token may depend."""
+        return msgspec.structs.replace(self, precedents=())
+
+    @property
+    def as_added(self) -> "TrustRule":
+        """The rule without the state that the catalog adds, and with its claims as pairs."""
+        return msgspec.structs.replace(self, claims=self.globs, serial=0, since=0, precedents=())
+
+
+class Match(NamedTuple):
+    """The result of ``match_claims`` for claims that a rule accepts."""
+
+    name: str
+    """The value of ``{name}``, or the rule's name if no glob contains the placeholder."""
+    claims: Claims
+    """The subject, and the claims and list items that have matched."""
+
+
+class Mismatch(NamedTuple):
+    """The result of ``match_claims`` for claims that a rule refuses."""
+
+    unmet: list[tuple[str, str]]
+    """The name and the glob of each required claim that does not match."""
+
+
+def claimed_issuer(payload: Mapping[str, object]) -> object:
+    """Return the claim 'iss' of a JWT, or else the trust domain of its SPIFFE ID, if it has one.
+
+    SPIFFE does not require the claim, because the subject's trust domain selects the keys.
+    """
+    domain = _TRUST_DOMAIN.match(str(payload.get("sub")))
+    return payload.get("iss", domain[0] if domain else None)
+
+
+def match_claims(rule: TrustRule, claims: Claims) -> Match | Mismatch:
+    """Compare claims with the globs of a rule. A list matches if one of its items does."""
+    name, matched = rule.name, {"sub": claims.get("sub", "")}
+    name_pattern, unmet = _name_pattern(rule), list[tuple[str, str]]()
+    for claim, glob in rule.globs:
+        value = claims.get(claim, ())
+        texts = (value,) if isinstance(value, str) else sorted(value)
+        matches = list(filter(None, map(compile_glob(glob, name_pattern).fullmatch, texts)))
+        # The order of a list must not choose among several names.
+        if not matches or (NAME in glob and len({each[1].lower() for each in matches}) > 1):
+            unmet.append((claim, glob))
+            continue
+        if NAME in glob:
+            name = matches[0][1].lower()
+        is_text = isinstance(value, str)
+        matched[claim] = value if is_text else (*matched.get(claim, ()), matches[0][0])
+    return Mismatch(unmet) if unmet else Match(name, matched)
+
+
+def can_have_name(rule: TrustRule, name: str) -> bool:
+    """Return True if ``match_claims`` may return a name for a rule."""
+    if any(NAME in glob for _, glob in rule.globs):
+        return bool(re.fullmatch(_name_pattern(rule), name))
+    return name == rule.name
+
+
+def oldest_first(rules: Iterable[TrustRule]) -> list[TrustRule]:
+    """Return rules in the order of their right to a login that several of them accept."""
+    return sorted(rules, key=lambda rule: rule.since)
+
+
+def may_widen(before: TrustRule, rule: TrustRule) -> bool:
+    """Return True if a changed rule may match a JWT that it did not match before."""
+    return not set(before.globs) <= set(rule.globs) or (
+        (before.key_source, before.audience, _name_pattern(before))
+        != (rule.key_source, rule.audience, _name_pattern(rule))
+    )
+
+
+def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
+    """Return True if the owner of one rule's key URL could take the logins of the other rule.
+
+    The owner would only have to publish the public keys of the other rule.
+    """
+    return (
+        (rule.issuer, rule.audience) == (other.issuer, other.audience)
+        and rule.jwks_url != other.jwks_url
+        and not any(
+            claim == other_claim and are_disjoint(glob, other_glob)
+            for claim, glob in rule.globs
+            for other_claim, other_glob in other.globs
+        )
+    )
+
+
+def _name_pattern(rule: TrustRule) -> str:
+    grants = rule.grants
+    services = (*grants.register, *grants.lanes, *grants.resolve, *grants.operate)
+    pattern = _SERVICE_NAME if NAME in "".join(services) else _HOST_NAME
+    if NAME in grants.namespace:
+        pattern = _NAMESPACE
+    return pattern.replace("a-z", "A-Za-z") if rule.lowercases_name else pattern
+
+
+def rule_name_of(identity: str) -> str:
+    """Return the name of the rule that created an identity, or "" if an admin created it."""
+    return identity.partition("@")[2]
+
+
+def grants_for(rule: TrustRule, name: str) -> Grants:
+    """Return the canonical grants of a rule for one value of ``{name}``, or raise ``Invalid``."""
+    filled = {
+        field: tuple(pattern.replace(NAME, name) for pattern in patterns)
+        for field, patterns in msgspec.structs.asdict(rule.grants).items()
+        if not isinstance(patterns, bool | str)
+    }
+    namespace = rule.grants.namespace.replace(NAME, name)
+    return validate_grants(msgspec.structs.replace(rule.grants, namespace=namespace, **filled))
+
+
+def is_safe_url(url: str) -> bool:
+    """Return True if the network cannot alter the keys that are fetched from a URL."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        return False
+    host = parts.hostname or ""
+    return bool(host) and (
+        parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
+    )
+
+
+def validate_trust_rule(rule: TrustRule) -> None:
+    """Raise ``Invalid`` if a rule is malformed or unsafe."""
+    if not _RULE_NAME.fullmatch(rule.name):
+        raise Invalid(
+            "The rule name is invalid. Use 1 to 32 lowercase letters, digits, '_' or '-'.",
+            field="name",
+        )
+    for field in ("issuer", "audience"):
+        if not getattr(rule, field):
+            raise Invalid(f"The {field} is empty. Copy it from a JWT's claims.", field=field)
+    if rule.jwks_file and (rule.jwks_url or rule.ca_file or rule.token_file):
+        raise Invalid(
+            "A rule with --jwks-file sends no request to its issuer. Omit --jwks-url, "
+            "--issuer-ca-file and --issuer-token-file.",
+            field="jwks_file",
+        )
+    if not rule.jwks_file and not is_safe_url(rule.jwks_url or rule.issuer):
+        raise Invalid(
+            "The keys cannot be fetched safely. Use an https:// URL for --jwks-url or else for "
+            "--issuer, or pass --jwks-file.",
+            field="jwks_url" if rule.jwks_url else "issuer",
+        )
+    _validate_claims(rule)
+    if rule.grants.admin:
+        raise Invalid("A trust rule cannot grant admin. Use 'waypost allow'.", field="admin")
+    if rule.lifetime_ms not in _LIFETIMES_MS:
+        raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
+    if rule.leeway_ms not in _LEEWAYS_MS:
+        raise Invalid("The leeway is out of range. Use 0 s to 1 hour.", field="leeway_ms")
+    if any(path[:1] not in ("", "/") for path in (rule.jwks_file, rule.ca_file, rule.token_file)):
+        raise Invalid("A file name is relative. Use its absolute path on the nodes.", field="rule")
+    grants_for(rule, "name")
+
+
+def _validate_claims(rule: TrustRule) -> None:
+    if not 0 < len(rule.globs) <= CLAIMS_MAX:
+        raise Invalid(
+            f"A rule must require 1 to {CLAIMS_MAX} claims. Pass --subject or --claim. To accept "
+            "every user of the issuer, pass --subject '*'.",
+            field="claims",
+        )
+    for claim, glob in rule.globs:
+        validate_claim(claim, glob)
+    names = sum(glob.count(NAME) for _, glob in rule.globs)
+    if names > 1:
+        raise Invalid("The claims use '{name}' more than once. Use '{any}'.", field="claims")
+    if not names and (rule.lowercases_name or NAME in repr(rule.grants)):
+        raise Invalid(
+            "The grants or --lowercase-name need '{name}', but no claim has it. Add it to a glob.",
+            field="claims",
+        )
+    owner_claims = _OWNER_CLAIMS.get(rule.issuer)
+    if owner_claims and not any(
+        claim in owner_claims and fixes_first_part(glob) for claim, glob in rule.globs
+    ):
+        raise Invalid(
+            f"Anyone can obtain a JWT from {rule.issuer} that this rule accepts. Name your "
+            f"organization, as in --claim {owner_claims[0]}=acme.",
+            field="claims",
+        )

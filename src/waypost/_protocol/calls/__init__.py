@@ -1,0 +1,1 @@
+"""The host names, headers, destinations and settings of calls between services."""

@@ -1,0 +1,1 @@
+"""The frames and messages of the native protocol, and the commands of the replicated log."""

@@ -1,0 +1,112 @@
+"""The entries that ``waypost apply`` stores in the registry, and their sources."""
+
+import re
+from typing import Final, Literal, Self
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._protocol.access.identities import Grants
+from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.calls.call_settings import CallSettings
+from waypost._protocol.routing.rollout_plan import RolloutPlan
+
+WEBHOOKS: Final = ("check_url", "notify_url")
+"""The fields of a rollout plan that hold a URL."""
+
+EntryKind = Literal["services", "namespaces", "identities", "trust"]
+"""A table of the configuration file."""
+EntryKey = tuple[EntryKind, str]
+EntryAction = Literal["add", "change", "take", "remove", "keep", "stale"]
+"""The effect of a configuration on an entry.
+
+"take" changes only the source. "stale" keeps an entry that its source no longer has.
+"""
+
+
+class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
+    """A service that is expected to exist, even while it has no instances."""
+
+    min_instances: int = 1
+    """The number of usable instances below which the service is degraded."""
+    lanes: bool | None = None
+    """Whether instances may register in lanes, or None to follow the namespace."""
+    rollout: RolloutPlan | None = None
+    """The plan for the service's rollouts, or None for the default plan."""
+    automatic: bool = False
+    """Whether a new version that starts beside another one is a canary."""
+    calls: CallSettings | None = None
+    """The settings for all callers of the service, or None if it has none."""
+    source: str = ""
+    """The name of the declaration's ``EntrySource``, for display."""
+    variables: dict[str, str] = {}
+    """The environment variable that has supplied each secret URL, by the field of ``rollout``."""
+    origin: str = ""
+    """The origin of the webhooks, which limits their addresses. See ``Rollout.origin``."""
+
+    @property
+    def as_written(self) -> Self:
+        """The declaration without the fields that the registry adds."""
+        return replace(self, source="", origin="") if self.source or self.origin else self
+
+    @property
+    def without_secrets(self) -> Self:
+        """The declaration without the URLs that came from environment variables."""
+        hidden = dict.fromkeys(self.variables, "")
+        return replace(self, rollout=self.rollout and replace(self.rollout, **hidden))
+
+    def anonymous(self) -> Self:
+        """Return the declaration without the webhooks and names that only operators may see."""
+        rollout = self.rollout and self.rollout.anonymous()
+        return replace(self, rollout=rollout, variables={}, origin="")
+
+
+class DeclaredNamespace(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings for all services of a namespace."""
+
+    lanes: bool = False
+    """Whether instances may register in lanes."""
+
+
+Entry = DeclaredService | DeclaredNamespace | Grants | TrustRule
+
+
+class EntrySource(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The configuration to which an entry belongs."""
+
+    name: str
+    namespace: str
+    """The default namespace with which the configuration was applied."""
+    identity: str
+    """The identity that has applied the configuration, or "" without a token."""
+
+
+class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The effect of a configuration on one entry."""
+
+    kind: EntryKind
+    name: str
+    action: EntryAction
+    owner: EntrySource | None = None
+    """The entry's source, if that is not the source of the request."""
+
+    @property
+    def key(self) -> EntryKey:
+        return self.kind, self.name
+
+    @property
+    def is_write(self) -> bool:
+        return self.action not in ("keep", "stale")
+
+
+def key_text(parts: tuple[str, ...]) -> str:
+    """Format a dotted key of TOML, such as ``services."staging/orders"``."""
+    return ".".join(
+        part if re.fullmatch(r"[\w-]+", part, re.ASCII) else quoted(part) for part in parts
+    )
+
+
+def quoted(text: str) -> str:
+    """Format a string of TOML, which is also safe to print on a terminal."""
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
+    return '"' + "".join(c if c.isprintable() else f"\\U{ord(c):08X}" for c in escaped) + '"'

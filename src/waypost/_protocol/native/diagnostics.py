@@ -1,0 +1,376 @@
+"""Response types for the diagnostic requests of the command line and the console."""
+
+from typing import Final, Literal
+
+import msgspec
+
+from waypost._protocol.calls.call_settings import CallSettings
+from waypost._protocol.json_views import InstanceView
+from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.wire import NodeStatus
+from waypost._protocol.problems import NodeProblem
+from waypost._protocol.reports.traffic import ERROR_RATE_HIGH, OVERDUE_S, TrafficSource
+from waypost._protocol.routing.rollouts import VersionShare
+from waypost._protocol.routing.rules import RoutingRule, Split, SplitEvent
+from waypost.model import ChangeKind, Health, InstanceId, Record, Revision
+
+LIMIT_MAX: Final = 1_000
+"""The maximum number of changes in one history response. The limit keeps responses small."""
+
+InstanceEvent = Literal[Health, "suspect", "removed", "lost"]
+
+
+class PastChange(msgspec.Struct, frozen=True):
+    """A change to an instance, as recorded in the history."""
+
+    revision: Revision
+    """The revision of the change."""
+    time_ms: int
+    """The time of the change, as Unix time in milliseconds."""
+    kind: ChangeKind
+    """Whether the instance was added (``up``), changed or removed (``down``)."""
+    protocol: str
+    """The protocol over which the change was made.
+
+    Empty for internal changes, such as a lease expiry.
+    """
+    by: str
+    """The name of the identity that made the change.
+
+    This field and ``address`` are filled in only for clients with the ``operate`` permission for
+    the service.
+    """
+    address: str
+    """The address of the client that made the change."""
+    instance: InstanceView
+    """The state of the instance after the change. ``instance.why`` is the reason for the change."""
+    event: InstanceEvent
+    """The instance's health after the change, or one of the following.
+
+    ``suspect``: the registry has lost contact with the instance. ``removed``: the instance has
+    stopped as planned, or an operator has removed it. ``lost``: the instance has failed.
+    """
+
+
+class PastSplit(msgspec.Struct, frozen=True):
+    """A change to a service's split. The first five fields are those of ``PastChange``."""
+
+    revision: Revision
+    """The revision of the change."""
+    time_ms: int
+    """The time of the change, as Unix time in milliseconds."""
+    protocol: str
+    """Empty if the registry itself advanced or rolled back a rollout."""
+    by: str
+    """The name of the identity that made the change."""
+    address: str
+    """The address of the client that made the change."""
+    split: Split
+    """The split after the change. It has no shares if it was removed.
+
+    Its rollout names the witnesses to the clients that see ``by``, and never has the plan's URLs.
+    """
+    event: SplitEvent
+    """The state of the rollout, or one of the following.
+
+    ``split``: the split or the rejected versions have changed without a rollout. ``waiting``: a
+    rollout has started, but its version has not registered.
+    """
+    why: str
+    """A description of the rollout's step and state, or "" if an operator set the shares."""
+
+
+class PastCallSettings(msgspec.Struct, frozen=True):
+    """A change to a service's call settings."""
+
+    revision: Revision
+    """The revision of the change."""
+    time_ms: int
+    """The time of the change, as Unix time in milliseconds."""
+    protocol: str
+    """The protocol over which the change was made."""
+    by: str
+    """The name of the identity that made the change."""
+    address: str
+    """The address of the client that made the change."""
+    service: str
+    """The name of the service."""
+    calls: CallSettings
+    """The settings after the change. They are empty if they were removed."""
+
+
+PastEvent = PastChange | PastSplit | PastCallSettings
+
+
+class PastChanges(msgspec.Struct, frozen=True):
+    """One page of changes, ordered from newest to oldest."""
+
+    changes: list[PastChange]
+    """The changes to instances."""
+    before: Revision = 0
+    """The cursor for requesting the next page of older changes, or 0 on the last page."""
+    is_complete: bool = True
+    """False if part of the requested time range has already been dropped from the history."""
+    splits: list[PastSplit] = []
+    """The changes to splits in the same range of revisions as ``changes``."""
+    call_settings: list[PastCallSettings] = []
+    """The changes to call settings in the same range of revisions."""
+
+
+class PastService(msgspec.Struct, frozen=True):
+    """The instances that a service had at a point in the past."""
+
+    records: list[Record]
+    uncertain: list[InstanceId]
+    """The ids of the instances whose history no longer reaches back to the requested time.
+
+    For each of these instances, ``records`` contains the oldest state that is still in the history.
+    """
+    rule: RoutingRule | None = None
+    """The service's rule at that time, or None if it had none or the history no longer shows it."""
+
+
+class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
+    """The attempts of about the last 30 seconds, and the calls that found no instance.
+
+    An attempt that both a consumer and a provider report counts once.
+    """
+
+    rate: float
+    """The number of attempts per second."""
+    error_rate: float
+    """The share of the attempts that failed, from 0 to 1."""
+    p50_ms: float | None
+    """The median latency of the attempts that did not fail, or None if no source has timed any."""
+    p99_ms: float | None
+    requests: int
+    errors: int
+    overdue: int
+    """The attempts that had no response after 5 seconds. The other figures omit open attempts."""
+    statuses: dict[str, int]
+    """The errors and then the client errors by status, each with the most frequent first.
+
+    A status is an HTTP status, a gRPC code, or one of ``no_instance``, ``connect``, ``reset``,
+    ``timeout``, ``canceled``, ``exception`` and ``unknown``.
+    """
+    sources: list[TrafficSource]
+    """The kinds of programs that have reported. Calls that none of them sees are missing."""
+    unaccounted: float | None
+    """The share of the providers' requests that no consumer accounts for, from 0 to 1.
+
+    The value is None if no provider reports, so that an unknown number of calls may be missing.
+    """
+
+    @property
+    def main_error(self) -> str:
+        """The most frequent status of the errors, or "" if there are none."""
+        return next(iter(self.statuses), "") if self.errors else ""
+
+    @property
+    def has_hangs(self) -> bool:
+        """Whether attempts are overdue, although the p99 says that calls are quicker."""
+        return self.overdue > 0 and (self.p99_ms or 0) < OVERDUE_S * 1000
+
+
+class TrafficSummary(TrafficFigures, frozen=True, gc=False):
+    """The current traffic of a service."""
+
+    sparkline: list[float | None]
+    """The rate in steps of 10 seconds during the last 5 minutes, with None for no reports."""
+    is_partial: bool
+    """Whether the node or a source has dropped some data to stay within its limits."""
+
+    @property
+    def has_bad_calls(self) -> bool:
+        """Whether calls often fail, or hang."""
+        return self.error_rate >= ERROR_RATE_HIGH or self.has_hangs
+
+
+class TrafficSeries(msgspec.Struct, frozen=True, gc=False):
+    """The traffic over time. A value is None if there were no reports for its time."""
+
+    rate: list[float | None]
+    error_rate: list[float | None]
+    p50_ms: list[float | None]
+    p99_ms: list[float | None]
+
+
+class TrafficList(msgspec.Struct, frozen=True):
+    """The current traffic of the services that have reports."""
+
+    is_partial: bool
+    """Whether the node has dropped services to stay within its memory limits."""
+    services: dict[str, TrafficSummary]
+
+
+class VersionTraffic(msgspec.Struct, frozen=True):
+    """The traffic of one version of a service."""
+
+    version: str
+    current: TrafficFigures | None
+    """The current traffic, or None if the version only had traffic earlier."""
+    series: TrafficSeries
+
+
+class InstanceTraffic(msgspec.Struct, frozen=True):
+    """The current traffic of one instance."""
+
+    id: InstanceId
+    version: str
+    current: TrafficFigures
+
+
+class ConsumerTraffic(msgspec.Struct, frozen=True):
+    """The current traffic from one consumer."""
+
+    consumer: str
+    current: TrafficFigures
+
+
+class ServiceTraffic(msgspec.Struct, frozen=True):
+    """The current traffic of a service, and its traffic during the last hour."""
+
+    is_partial: bool
+    """Whether the node or a source has dropped some data to stay within its limits."""
+    current: TrafficSummary | None
+    """The current traffic, or None if the service is not measured."""
+    since_ms: int
+    """The Unix time at which the node started. It knows nothing about earlier traffic."""
+    start_ms: int
+    """The Unix time at which the first step of every series begins."""
+    step_ms: int
+    series: TrafficSeries
+    """The traffic of all versions together."""
+    versions: list[VersionTraffic]
+    instances: list[InstanceTraffic]
+    consumers: list[ConsumerTraffic] | None
+    """The traffic by consumer, or None if the client may not see the service's consumers."""
+    providers: TrafficFigures | None = None
+    """The current traffic exactly as the providers report it, or None if they report none."""
+
+
+ServiceState = Literal["healthy", "registered", "degraded", "down", "absent"]
+MissingCause = Literal["declared", "crashed", "called"]
+Cause = Literal[MissingCause, "unreachable", "rejecting", "failing", "instance", "impaired"]
+
+
+class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
+    """The state and the instance counts of a service. All counts may be zero."""
+
+    service: str
+    instances: int
+    pickable: int
+    by_health: dict[str, int]
+    """The number of instances in each health state, with ``suspect`` as an additional state."""
+    traffic: TrafficSummary | None = None
+    """The current traffic, or None if the service is not measured."""
+    state: ServiceState = "registered"
+    """``down`` without a usable instance, and ``degraded`` with a faulty one or too few.
+
+    A service is also ``degraded`` if its calls fail. Otherwise, it is ``healthy`` if a check or a
+    reported response shows that it works, and else ``registered``. It is ``absent`` if it has no
+    instances and needs none.
+    """
+    why: str = ""
+    """A sentence that explains the state, or "" if the service is healthy."""
+    cause: Cause | None = None
+    """Why a service without instances is down, or why usable ones serve calls badly, or None.
+
+    With ``instance``, only some instances fail their calls. With ``impaired``, some are much
+    slower, or fail a part of their calls.
+    """
+    min_instances: int | None = None
+    """The declared minimum of usable instances, or None if the service is not declared."""
+    lanes: tuple[str, ...] = ()
+    """The lanes that have instances. Those instances count toward no other field."""
+    versions: dict[str, int] = {}
+    """The number of instances of each of the five most common versions."""
+    faulty: tuple[InstanceId, ...] = ()
+    """The ids of the instances that ``why`` names. A crashed one is no longer registered."""
+
+
+class ServiceDetails(msgspec.Struct, frozen=True):
+    """The state of one service, with its declaration and its problems."""
+
+    health: ServiceHealth
+    declared: DeclaredService | None
+    """The declaration without the URLs of its rollout plan, or None if there is none."""
+    crashed_id: InstanceId
+    """The last instance if it has crashed, or "". Deregistering it dismisses the crash."""
+    called_by: str
+    """An identity that calls the service although it has no instances, or "" if none is shown."""
+    problems: list[NodeProblem]
+    may_inspect: bool
+    """Whether the client may see who calls the service, and who has changed it."""
+    versions: list[VersionShare]
+    """The running versions, each with its share of the calls."""
+    lane_faults: dict[str, str]
+    """An explanation for each lane whose usable instances do not serve their calls."""
+
+
+class Failure(msgspec.Struct, frozen=True, gc=False):
+    """The reason why an instance is unhealthy."""
+
+    id: InstanceId
+    """The id of the instance."""
+    why: str
+    """The reason for the instance's health."""
+    output: str
+    """The start of the worst check's output, or "" if no check fails or its output is hidden."""
+
+
+class MemberHealth(msgspec.Struct, frozen=True):
+    """The health of one cluster node."""
+
+    name: str
+    role: str
+    """The node's role, such as ``leader``, ``follower``, ``candidate`` or ``learner``.
+
+    With the etcd engine, the role can also be ``member``. A node that is not responding has the
+    role ``away``.
+    """
+    votes: bool
+    round: int = 0
+    lag: int | None = None
+    """The number of committed entries that the node has not stored yet, or None if unknown."""
+    unready_reason: str = ""
+
+
+class Overview(msgspec.Struct, frozen=True):
+    """A summary of the current health of the registry and its services."""
+
+    status: NodeStatus
+    members: list[MemberHealth]
+    """The cluster's nodes. This list is filled in only for admins."""
+    quorum: int
+    """The number of nodes required for a quorum, or 0 if the registry stores its log in etcd."""
+    down: int
+    """The number of matching services that have no instance available to receive traffic."""
+    degraded: int
+    matching: int
+    services: list[ServiceHealth]
+    """The matching services, least healthy first."""
+    failures: dict[str, Failure] = {}
+    """One unhealthy instance of each listed service that has any."""
+    splits: dict[str, Split] = {}
+    """The split and the latest rollout of each listed service that has either."""
+    with_bad_calls: int | None = None
+    """The number of matching services that fail 1% of their attempts, or hang.
+
+    The value is None if no matching service has reports.
+    """
+    without_reports: int = 0
+    """The number of matching services about whose calls nothing is known."""
+    namespaces: list[str] = []
+    """The first 1,000 namespaces of all services, whether they match or not.
+
+    The list includes ``/`` if a service has no namespace. It is empty if the limit is 0.
+    """
+
+
+class BackupSchedule(msgspec.Struct, frozen=True):
+    """The state of a node's scheduled backups."""
+
+    every_s: float
+    age_s: float | None
+    """The age of the latest verified backup, or None if there is none yet."""

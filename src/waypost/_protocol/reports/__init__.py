@@ -1,0 +1,1 @@
+"""The traffic reports that callers, gateways and servers send."""

@@ -1,0 +1,185 @@
+"""Counts single attempts and calls, and turns them into traffic reports. All sources use it.
+
+Any thread may count. If threads share a tally, a direct update of ``attempts`` or ``calls`` needs
+``counter_lock``.
+
+A stream counts when it ends, or as a success once it has been open for ``SERVED_S``. If it then
+breaks before ``STREAM_S``, its error replaces a success. A report cannot take back an earlier one,
+so the tally omits one of the instance's next successes instead.
+"""
+
+from collections import defaultdict
+from collections.abc import Hashable
+from typing import Final, Literal
+
+from waypost._os.counter_lock import counter_lock
+from waypost._protocol.reports.statuses import FAILURES
+from waypost._protocol.reports.traffic import (
+    ROWS_PER_REPORT_MAX,
+    SERVED_S,
+    STREAM_S,
+    CallCounts,
+    Counts,
+    InstanceCounts,
+    TrafficReport,
+    TrafficSource,
+    bucket_of,
+)
+from waypost.model import InstanceId, ServiceName
+
+FAILED: Final = -1
+"""The value that replaces the latency bucket of an attempt that failed."""
+UNTIMED: Final = -2
+"""The value that replaces the latency bucket of an attempt that has no meaningful duration."""
+OVERDUE: Final = -3
+"""The value that replaces the latency bucket of an open attempt that is overdue."""
+RETRACTED: Final = -4
+"""The value that replaces the latency bucket of a success that has turned out to be an error."""
+_RETRACTED_REPORTS: Final = 12
+"""The number of reports in which a retraction can find a success, which take about a minute."""
+
+CallResult = Literal["answered", "failed", "no_instance"]
+_Row = tuple[ServiceName, InstanceId, str, bool]
+AttemptKey = tuple[ServiceName, InstanceId, str, bool, str, int]
+
+
+def bucket_for(status: str, latency_ns: int | None) -> int:
+    """Return the latency bucket of an attempt that has ended, or the value that replaces it."""
+    if status in FAILURES:
+        return FAILED
+    return UNTIMED if latency_ns is None else bucket_of(latency_ns)
+
+
+def is_early(age_ns: float) -> bool:
+    """Return True if a stream that breaks at this age has failed."""
+    return age_ns < STREAM_S * 1e9
+
+
+class Tally:
+    """The attempts and calls since the last report."""
+
+    __slots__ = ("_retracted", "attempts", "calls", "streams", "uncounted")
+
+    def __init__(self) -> None:
+        self.attempts = defaultdict[AttemptKey, int](int)
+        """The attempts by service, instance, version, lane mark, status and latency bucket."""
+        self.calls = defaultdict[tuple[ServiceName, CallResult], int](int)
+        self.streams: dict[Hashable, int] = {}
+        """The time at which each open stream began, in nanoseconds."""
+        self.uncounted: dict[Hashable, AttemptKey] = {}
+        """The open streams that have not been counted, and the success that each would count as."""
+        self._retracted: dict[_Row, tuple[int, int]] = {}
+        """The successes that are still to be omitted, and the number of reports left for that."""
+
+    def count(self, key: AttemptKey, count: int = 1) -> None:
+        """Count attempts under a key."""
+        with counter_lock:
+            self.attempts[key] += count
+
+    def open_stream(self, stream: Hashable, success: AttemptKey, now_ns: int) -> None:
+        """Follow an attempt that has begun to stream. It must end with ``end_stream``."""
+        self.streams[stream] = now_ns
+        self.uncounted[stream] = success
+
+    def count_open_streams(self, now_ns: int) -> None:
+        """Count the streams that have been open for ``SERVED_S`` as successes."""
+        for stream in self.uncounted.copy():
+            is_served = now_ns - self.streams.get(stream, now_ns) >= SERVED_S * 1e9
+            # ``pop`` is atomic, so either this thread or the one that ends the stream counts it.
+            if is_served and (success := self.uncounted.pop(stream, None)):
+                self.count(success)
+
+    def end_stream(self, stream: Hashable, key: AttemptKey, now_ns: int) -> None:
+        """Count the end of an open stream, for which ``key`` has the status and the bucket."""
+        age_ns = now_ns - self.streams.pop(stream)
+        if (success := self.uncounted.pop(stream, None)) is not None:
+            self.count(key if is_early(age_ns) else success)
+        elif key[-1] == FAILED and is_early(age_ns):
+            self.revise(key[:4], key[4])
+
+    def revise(self, row: _Row, failure: str, count: int = 1) -> None:
+        """Count failures in place of successes that have already been counted."""
+        with counter_lock:
+            self.attempts[*row, failure, FAILED] += count
+            self.attempts[*row, "", RETRACTED] += count
+
+    def add(
+        self,
+        service: ServiceName,
+        instance_id: InstanceId,
+        version: str,
+        status: str,
+        latency_ns: int | None,
+        count: int = 1,
+        is_marked: bool = False,
+    ) -> None:
+        """Count attempts. ``status`` is one of ``STATUSES``, or "" for a success."""
+        bucket = bucket_for(status, latency_ns)
+        self.count((service, instance_id, version, is_marked, status, bucket), count)
+
+    def take_reports(
+        self, source: TrafficSource, consumer: str, period_ms: int
+    ) -> list[TrafficReport]:
+        """Return the counts as reports of an allowed size, and reset them."""
+        rows, calls = list(self._take_rows().items()), list(self._take_calls().items())
+        reports: list[TrafficReport] = []
+        for start in range(0, max(len(rows), len(calls)), ROWS_PER_REPORT_MAX):
+            part = slice(start, start + ROWS_PER_REPORT_MAX)
+            report = TrafficReport(consumer, period_ms, {}, dict(calls[part]), source)
+            for (service, instance_id, version, is_marked), counts in rows[part]:
+                row = InstanceCounts(instance_id, version, counts, is_marked)
+                report.services.setdefault(service, []).append(row)
+            reports.append(report)
+        return reports
+
+    def take_attempts(self) -> dict[AttemptKey, int]:
+        """Return the counts of the attempts, and reset them."""
+        empty = defaultdict[AttemptKey, int](int)
+        with counter_lock:
+            attempts, self.attempts = self.attempts, empty
+        return attempts.copy()
+
+    def _take_rows(self) -> dict[_Row, Counts]:
+        rows = defaultdict[_Row, Counts](Counts)
+        for key, count in self._without_retracted(self.take_attempts()).items():
+            counts, (status, bucket) = rows[key[:4]], key[4:]
+            if bucket == OVERDUE:
+                counts.overdue += count
+                continue
+            counts.requests += count
+            if status:
+                counts.statuses[status] = counts.statuses.get(status, 0) + count
+            if bucket == FAILED:
+                counts.errors += count
+                continue
+            counts.client_errors += count if status else 0
+            if bucket != UNTIMED:
+                counts.latency[bucket] = counts.latency.get(bucket, 0) + count
+        return rows
+
+    def _without_retracted(self, attempts: dict[AttemptKey, int]) -> dict[AttemptKey, int]:
+        owed = self._retracted
+        for key in [key for key in attempts if key[-1] == RETRACTED]:
+            owed[key[:4]] = owed.get(key[:4], (0, 0))[0] + attempts.pop(key), _RETRACTED_REPORTS
+        for key in list(attempts) if owed else ():
+            if key[:4] in owed and not key[4] and key[5] not in (FAILED, OVERDUE):
+                count, reports = owed[key[:4]]
+                left = attempts.pop(key) - count
+                owed[key[:4]] = max(0, -left), reports
+                if left > 0:
+                    attempts[key] = left
+        self._retracted = {row: (n, left - 1) for row, (n, left) in owed.items() if n and left}
+        return attempts
+
+    def _take_calls(self) -> dict[ServiceName, CallCounts]:
+        empty = defaultdict[tuple[ServiceName, CallResult], int](int)
+        with counter_lock:
+            calls, self.calls = self.calls, empty
+        totals = defaultdict[ServiceName, CallCounts](CallCounts)
+        for (service, result), count in list(calls.items()):
+            if result == "answered":
+                totals[service].answered += count
+            else:
+                totals[service].failed += count
+                totals[service].no_instance += count if result == "no_instance" else 0
+        return totals

@@ -1,0 +1,1 @@
+"""Routing rules and rollouts, and the decision about which instances get calls."""

@@ -1,0 +1,241 @@
+"""Decides which instances of a service get calls, and how many. The APIs only encode the result.
+
+Calls go to the first of these that has a usable instance:
+
+1. The versions with a share. Versions have shares under a split, and while one of them is a canary.
+2. The versions that no split lists. Usually these are all versions.
+3. The versions that a split lists with a share of 0.
+4. The rejected versions.
+5. The unconfirmed instances of a restored registry, which keep this order among themselves.
+
+A suspect instance may only have lost the registry, so it gets calls unless a healthy instance can
+replace it. In step 1, that must be an instance of its own version or, beside a canary, of any
+accepted version. In the other steps, it can be any instance of that step.
+
+A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
+health filter applies afterwards, because it must not move calls to a version that should get none.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.routing.preference import REJECTED, SHARED, shares_among, tier_of
+from waypost._protocol.routing.rules import RoutingRule
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost.model import Health, Record, Role, is_drained, is_resolvable
+
+HEAVIEST: Final = 255
+"""The equivalent weight of the instance that receives the most calls.
+
+HAProxy rejects a weight above 256 in a generated configuration, and reduces SRV weights to 256
+levels.
+"""
+_EXACT_TOTAL: Final = 10**9
+"""The sum of the weights for clients that accept large ones, which keeps a small share exact."""
+_HEALTHY, _SUSPECT, _UNCONFIRMED = range(3)
+
+
+class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
+    """The properties of an instance that decide its offer. Unlike a record, it is always small."""
+
+    version: str
+    health: Health
+    contact: int
+    weight: float
+    is_resolvable: bool = True
+    is_drained: bool = False
+    fails_check: bool = False
+    """Whether a suspect instance has a silent health check, which Consul shows as failed."""
+
+    @property
+    def is_suspect(self) -> bool:
+        return self.contact != _HEALTHY
+
+
+def candidate_of(record: Record) -> Candidate:
+    instance, contact = record.instance, _HEALTHY
+    if record.suspect:
+        contact = _UNCONFIRMED if is_unconfirmed(record) else _SUSPECT
+    fails_check = record.silence is not None and record.silence.is_of_checks
+    weight = 1.0 if instance.weight is None else instance.weight
+    return Candidate(
+        instance.version,
+        record.health,
+        contact,
+        weight,
+        is_resolvable(record),
+        is_drained(record),
+        fails_check,
+    )
+
+
+class Offer(msgspec.Struct, frozen=True, gc=False):
+    """The decision about one instance."""
+
+    role: Role
+    is_listed: bool
+    """False if the instance is draining or a spare, or if its version is not in use.
+
+    Many clients ignore health, so even a lookup that shows failed instances must omit these.
+    """
+    fraction: float
+    """The instance's part of the calls, which is 0 unless it is serving."""
+    weight: float | None
+    """The equivalent weight up to ``HEAVIEST``, or None if the own weights give the fractions."""
+    must_state_weight: bool = False
+    """True for a default weight beside a higher one. Kratos counts a missing weight as 100."""
+    scaled_weight: int | None = None
+    """Replaces the own weight where only integers are allowed, if rounding would change ratios."""
+
+    @property
+    def exact_weight(self) -> int:
+        """The fraction as a large positive integer."""
+        return max(1, round(self.fraction * _EXACT_TOTAL))
+
+
+class _Weights(msgspec.Struct, gc=False):
+    """The own weights of some instances."""
+
+    count: int = 0
+    total: float = 0.0
+    heaviest: float = 0.0
+    has_fractions: bool = False
+
+
+class Offers(dict[Candidate, Offer]):
+    """The offers for the instances of one service, by candidate.
+
+    Add all instances before reading an offer. A large service can be added in several steps. The
+    role of a candidate that was not added is the role that it would have.
+    """
+
+    def __init__(self, rule: RoutingRule | None, records: Iterable[Record] = ()) -> None:
+        self._rule = rule
+        self._usable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
+        """The weights of the usable instances, by version and contact."""
+        self._healthy: set[str | None] = set()
+        self._best = True, REJECTED, True
+        """The lowest ``_rank`` of a usable instance."""
+        self._best_tier = REJECTED
+        """The lowest tier of an instance that is not draining."""
+        if records:
+            self.add(map(candidate_of, records))
+
+    def add(self, candidates: Iterable[Candidate] | Mapping[Candidate, int]) -> None:
+        """Take instances into account. A mapping has the positive number of each candidate."""
+        for each, count in Counter(candidates).items():
+            rank = self._rank(each.version, each.contact)
+            if not each.is_drained:
+                self._best_tier = min(self._best_tier, rank[1])
+            if each.is_resolvable:
+                self._best = min(self._best, rank)
+                weights = self._usable[each.version, each.contact]
+                weights.count += count
+                weights.total += count * each.weight
+                weights.heaviest = max(weights.heaviest, each.weight)
+                weights.has_fractions |= each.weight % 1 != 0
+                if each.contact == _HEALTHY:
+                    self._healthy.add(self._peers_of(each.version))
+
+    def of(self, record: Record) -> Offer:
+        return self[candidate_of(record)]
+
+    def serves(self, record: Record) -> bool:
+        return self[candidate_of(record)].role == "serving"
+
+    def role_of(self, each: Candidate) -> Role:
+        """Return only the role, which needs no weights and is not cached."""
+        if not each.is_resolvable:
+            return "down"
+        return "serving" if self._serves(each.version, each.contact) else "spare"
+
+    def __missing__(self, each: Candidate) -> Offer:
+        role = self.role_of(each)
+        tier_in_use = self._best[1] if self._usable else self._best_tier
+        is_listed = not each.is_drained and tier_of(self._rule, each.version) <= tier_in_use
+        if role == "spare" and not each.fails_check:
+            is_listed = False
+        is_serving = role == "serving" and each.version in self._serving
+        fraction = self._fraction(each.version, each.weight) if is_serving else 0.0
+        weight = HEAVIEST * fraction / self._largest if len(self.shares) > 1 else None
+        must_state_weight = weight is None and each.weight == 1 and 0 < fraction < self._largest
+        scaled = None
+        if weight is None and 0 < fraction < 1 and self._has_fractions:
+            scaled = max(1, round(HEAVIEST * fraction / self._largest))
+        offer = self[each] = Offer(role, is_listed, fraction, weight, must_state_weight, scaled)
+        return offer
+
+    def rounded(self, candidates: Iterable[Candidate]) -> Iterator[Offer]:
+        """Yield the offer for each instance, with a whole number as its equivalent weight.
+
+        The rounding error is carried to the next instance of the version, so the sum of a version
+        is off by at most 1. If a version has a small share and many instances, those whose weight
+        becomes 0 are not listed, but at least one remains.
+        """
+        carried: dict[str, float] = {}
+        for each in candidates:
+            offer = self[each]
+            if offer.weight:
+                exact = offer.weight + carried.get(each.version, 0.0)
+                weight = min(max(round(exact), int(each.version not in carried)), HEAVIEST)
+                carried[each.version] = exact - weight
+                offer = Offer(offer.role, weight > 0, offer.fraction, weight)
+            yield offer
+
+    @cached_property
+    def shares(self) -> dict[str, float]:
+        """The fraction of each serving version, or an empty dict if calls follow the instances."""
+        return shares_among(self._rule, self.counts) if self._rule else {}
+
+    @cached_property
+    def counts(self) -> Counter[str]:
+        """The number of serving instances of each version that has any."""
+        return Counter({version: weights.count for version, weights in self._serving.items()})
+
+    @cached_property
+    def _serving(self) -> dict[str, _Weights]:
+        # The serving instances of one version all have the same contact.
+        return {key[0]: weights for key, weights in self._usable.items() if self._serves(*key)}
+
+    @cached_property
+    def _total(self) -> float:
+        return sum(weights.total for weights in self._serving.values())
+
+    @cached_property
+    def _has_fractions(self) -> bool:
+        return any(weights.has_fractions for weights in self._serving.values())
+
+    @cached_property
+    def _largest(self) -> float:
+        return max(self._fraction(version, w.heaviest) for version, w in self._serving.items())
+
+    def _fraction(self, version: str, weight: float) -> float:
+        if not self.shares:
+            return weight / self._total
+        return self.shares[version] * (weight / self._serving[version].total)
+
+    def _rank(self, version: str, contact: int) -> tuple[bool, int, bool]:
+        return contact == _UNCONFIRMED, tier_of(self._rule, version), contact != _HEALTHY
+
+    def _serves(self, version: str, contact: int) -> bool:
+        rank = self._rank(version, contact)
+        if rank[1] == SHARED and self._healthy.isdisjoint((self._peers_of(version), None)):
+            return rank[:2] <= self._best[:2]
+        return rank <= self._best
+
+    def _peers_of(self, version: str) -> str | None:
+        """Return the version, or None for the accepted versions beside a canary."""
+        rule = self._rule
+        return None if rule is not None and rule.canary and rule.accepts(version) else version
+
+
+def serving(records: Iterable[Record], rule: RoutingRule | None) -> list[Record]:
+    """Return the instances that get calls."""
+    records = list(filter(is_resolvable, records))
+    if rule is None and not any(record.suspect for record in records):
+        return records  # This is the usual case, and consumers run it after every change.
+    return list(filter(Offers(rule, records).serves, records))

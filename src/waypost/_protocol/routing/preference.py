@@ -1,0 +1,67 @@
+"""The tiers and the shares that a routing rule gives to the versions of a service.
+
+``offers`` combines them with the health of the instances. The balancer also uses them for retries.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from waypost._protocol.routing.rules import RoutingRule
+
+SHARED: Final = 0
+UNLISTED: Final = 1
+EXCLUDED: Final = 2
+REJECTED: Final = 3
+
+
+def tier_of(rule: RoutingRule | None, version: str) -> int:
+    """Return a version's place in the order. A lower tier is better."""
+    if rule is None:
+        return UNLISTED
+    if rule.shares.get(version):
+        return SHARED
+    if version in rule.rejected:
+        return REJECTED
+    if rule.canary:
+        return SHARED
+    return EXCLUDED if version in rule.shares else UNLISTED
+
+
+def is_intended(rule: RoutingRule | None, version: str) -> bool:
+    """Return True if a version is meant to receive calls, and is not only a fallback."""
+    return tier_of(rule, version) == (SHARED if rule and (rule.shares or rule.canary) else UNLISTED)
+
+
+def tiers_of(rule: RoutingRule | None, versions: Iterable[str]) -> list[list[str]]:
+    """Group versions by tier, beginning with the best. No group is empty."""
+    tiers: dict[int, list[str]] = {}
+    for version in dict.fromkeys(versions):
+        tiers.setdefault(tier_of(rule, version), []).append(version)
+    return [tiers[tier] for tier in sorted(tiers)]
+
+
+def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, float]:
+    """Return each version's fraction of the calls under a split or beside a canary.
+
+    Args:
+        rule: The service's rule.
+        instances: The number of usable instances of each version that has any.
+
+    Returns:
+        The fractions by version. If the result is empty, the calls follow the instances in the
+        best tier.
+    """
+    if (canary := rule.canary) is None:
+        return _scaled({v: n for v, n in rule.shares.items() if n and v in instances}, 1)
+    shares = _scaled({v: n for v, n in instances.items() if v not in rule.rejected}, 1)
+    assert rule.rollout is not None
+    limit = rule.rollout.limit / 100
+    if len(shares) == 1 or shares.get(canary, 0) <= limit:
+        return shares
+    del shares[canary]
+    return _scaled(shares, 1 - limit) | {canary: limit}
+
+
+def _scaled(values: Mapping[str, float], total: float) -> dict[str, float]:
+    current = sum(values.values())
+    return {version: total * value / current for version, value in values.items()}

@@ -1,0 +1,83 @@
+"""Keeps the roles of a service's instances current for the watches of nodes and clients.
+
+Usable instances with the same version and contact have the same role, and form a *group*. Roles
+change only with the rule or with the set of groups, so other changes take constant time.
+"""
+
+from collections.abc import Collection, Generator
+from functools import lru_cache
+from typing import Final
+
+from waypost._protocol.routing.offers import Candidate, Offers, candidate_of
+from waypost._protocol.routing.rules import RoutingRule
+from waypost.model import InstanceId, Record, Role
+
+
+@lru_cache
+def _group(version: str, contact: int) -> Candidate:
+    """Return the candidate that represents a group. The cache saves an object per instance."""
+    return Candidate(version, "passing", contact, 1.0)
+
+
+_USUAL: Final = Offers(None)
+"""The decision for every service without a rule or a suspect. Sharing it saves memory."""
+_USUAL.add([_group("", 0)])
+
+
+class Roles:
+    """The roles of one service's instances, as of the last completed ``decide``."""
+
+    __slots__ = ("_group_of", "_is_regrouped", "_offers", "groups", "rule")
+
+    def __init__(self) -> None:
+        self.rule: RoutingRule | None = None
+        self.groups: dict[Candidate, int] = {}
+        """The number of instances in each group."""
+        self._group_of: dict[InstanceId, Candidate] = {}
+        self._is_regrouped = False
+        self._offers: Offers = _USUAL
+
+    def put(self, instance_id: InstanceId, record: Record | None) -> None:
+        """Add or replace an instance, or remove it if ``record`` is None."""
+        before = self._group_of.pop(instance_id, None)
+        if record is not None and (each := candidate_of(record)).is_resolvable:
+            group = self._group_of[instance_id] = _group(each.version, each.contact)
+            self._is_regrouped |= group not in self.groups
+            self.groups[group] = self.groups.get(group, 0) + 1
+        if before is not None:
+            self.groups[before] -= 1
+            if not self.groups[before]:
+                del self.groups[before]
+                self._is_regrouped = True
+
+    def decide(self, rule: RoutingRule | None) -> Generator[Candidate | None]:
+        """Update the roles, and yield each group whose role changes.
+
+        Every instance may have its own version, so this also yields None where a caller can pause.
+        """
+        if rule is self.rule and not self._is_regrouped:
+            return
+        offers = _USUAL
+        if rule is not None or any(group.contact for group in self.groups):
+            offers = Offers(rule)
+            for group in self.groups:
+                offers.add([group])
+                yield None
+        if offers is not self._offers:
+            for group in self.groups:
+                yield group if offers.role_of(group) != self._offers.role_of(group) else None
+        self.rule, self._offers, self._is_regrouped = rule, offers, False
+
+    def of(self, record: Record) -> Role:
+        return self._offers.role_of(candidate_of(record))
+
+    def members(self, groups: Collection[Candidate]) -> list[InstanceId]:
+        """Return the instances in some groups, beginning with the serving ones.
+
+        A consumer that applies a rollback in this order always has an instance to call.
+        """
+        if not groups:
+            return []
+        is_spare = {group: self._offers.role_of(group) == "spare" for group in groups}
+        ids = {key: is_spare[group] for key, group in self._group_of.items() if group in is_spare}
+        return sorted(ids, key=ids.__getitem__)

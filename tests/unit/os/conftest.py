@@ -1,0 +1,1 @@
+from tests.support.node_fixtures import address  # noqa: F401

@@ -1,0 +1,46 @@
+"""Tests for the port at which an instance gets HTTP calls."""
+
+import pytest
+
+from waypost._client.provider.check import Check, complete_checks
+from waypost._protocol.calls.destinations import WantedPort, destination_of
+from waypost._protocol.mcp_a2a.descriptions import origin_of_instance
+from waypost._server.api.prometheus.targets import address_of
+from waypost.model import Instance
+from waypost.simple import url_of
+
+BOTH = {"http": 81, "https": 82}
+
+
+@pytest.mark.parametrize(
+    ("meta", "ports", "url"),
+    [
+        ({}, BOTH, "http://h:81"),
+        ({}, {"https": 82}, "http://h:90"),
+        ({}, {"http": 81, "secure": 90}, "https://h:90"),
+        ({}, {"http": 81, "grpcs": 90}, "https://h:90"),
+        ({"secure": "true"}, BOTH, "https://h:90"),
+        ({"scheme": "http"}, BOTH, "http://h:90"),
+        ({"scheme": "grpc"}, BOTH, "http://h:81"),
+        ({"kind": "grpc"}, {"https": 82}, "https://h:82"),
+        ({"scheme": "grpcs"}, BOTH, "https://h:82"),
+    ],
+)
+def test_urls_and_checks_agree(meta: dict[str, str], ports: dict[str, int], url: str) -> None:
+    instance = Instance("orders", "a", "h", 90, meta=meta, ports=ports)
+
+    http, tcp = complete_checks([Check(http="/"), Check(tcp=True)], instance)
+
+    assert url_of(instance) == origin_of_instance(instance) == url
+    assert url.endswith(address_of(instance))
+    assert (http.target, tcp.target) == (f"{url}/", "h:90")
+
+
+@pytest.mark.parametrize(
+    ("wanted", "needs_tls", "port"),
+    [(None, True, 82), (80, False, 81), (7, False, 81), (90, False, 90), ("grpc", False, 90)],
+)
+def test_call_selects_the_port(wanted: WantedPort, needs_tls: bool, port: int) -> None:
+    instance = Instance("orders", "a", "h", 90, ports=BOTH)
+
+    assert destination_of(instance, "orders", wanted, needs_tls).port == port
