@@ -30,7 +30,7 @@ from benchmarks import tls
 from benchmarks.clusters import NAMES, OurCluster
 from benchmarks.idle import processor_ns
 from benchmarks.servers import ours
-from waypost._client.link.connection import ClientOrigin, Connection, open_connection
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._os.open_files import raise_files_max
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.native import wire
@@ -154,7 +154,7 @@ def report_of(number: int) -> bytes:
 
 
 async def keep_reporting(
-    connection: Connection, body: bytes, wait_s: float, intervals_s: set[float]
+    connection: NodeConnection, body: bytes, wait_s: float, intervals_s: set[float]
 ) -> None:
     while True:
         await asyncio.sleep(wait_s)
@@ -179,7 +179,7 @@ async def measure_nodes(cluster: OurCluster, provider: str, consumers: list[str]
                 f"bench-{service}", id=f"i-{number}", port=1, version=str(number % 2)
             )
         (address,) = parse_connection_string(cluster.native(NAMES[0])).addresses
-        connections: list[Connection] = []
+        connections: list[NodeConnection] = []
         for number in range(CONSUMERS):
             origin = ClientOrigin(parse_connection_string(consumers[number % IDENTITIES]))
             connections.append(await open_connection(address, 5, origin))

@@ -21,7 +21,7 @@ import waypost
 from waypost._client.connect import connect_options  # Older builds have it only here.
 from waypost._client.core import open_core
 from waypost._client.link import channel
-from waypost._client.link.connection import Connection, open_connection
+from waypost._client.link.connection import NodeConnection, open_connection
 from waypost._client.registry import core_of
 from waypost._os.client_thread import client_loop_of
 
@@ -51,7 +51,7 @@ async def _wait_for_spare_time() -> None:
 _handshakes = asyncio.Semaphore(STARTING_MAX)
 
 
-async def _open_in_turn(*arguments: Any) -> Connection:
+async def _open_in_turn(*arguments: Any) -> NodeConnection:
     """Open a connection, but let the connected clients of this process go first.
 
     Real clients have their own processes. Here, a thousand simultaneous handshakes would stall the

@@ -11,7 +11,7 @@ from waypost._balance.policy_names import validate_keyed, validate_policy
 from waypost._calls.request import KeyFunction
 from waypost._calls.route import Route
 from waypost._calls.service_names import ServiceNames
-from waypost._calls.settings import Settings
+from waypost._calls.settings import EffectiveSettings
 from waypost._client.consumer.consumer_core import ConsumerCore, open_consumer
 from waypost._client.consumer.service import LiveService
 from waypost._client.settings.options import connect_options
@@ -195,7 +195,7 @@ class CallRouter(ServiceNames):
         """Store the settings. ``view`` holds the keyword arguments for ``ConsumerCore.service``."""
         super().__init__(services)
         self._arguments = arguments
-        self._settings: dict[CallSettings, Settings] = {}
+        self._settings: dict[CallSettings, EffectiveSettings] = {}
         self._registry = registry
         self._view = view
         _shared.add(self)
@@ -209,13 +209,13 @@ class CallRouter(ServiceNames):
         vars(self).update(state)
         _shared.add(self)
 
-    def settings_for(self, service: LiveService) -> Settings:
+    def settings_for(self, service: LiveService) -> EffectiveSettings:
         """Return the current settings for a call to a service."""
         declared = service.live_view.calls
         if (settings := self._settings.get(declared)) is None:
             if len(self._settings) >= _SETTINGS_MAX:
                 self._settings.clear()
-            settings = self._settings[declared] = Settings(self._arguments, declared)
+            settings = self._settings[declared] = EffectiveSettings(self._arguments, declared)
         return settings
 
     def route_to(self, name: str, tag: str = "") -> Route:

@@ -19,7 +19,7 @@ _DEFAULTS: Final = CallSettings(
 )
 
 
-class Settings:
+class EffectiveSettings:
     """The settings in effect for the calls of one balancer to one service.
 
     Attributes:

@@ -22,7 +22,7 @@ from waypost._cli.bundle import write_bundle
 from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option, with_secret
 from waypost._cli.secret_output import require_writable
 from waypost._cli.terminal import sentence
-from waypost._client.link.connection import ClientOrigin, Connection, open_connection
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.settings.extras import require_server
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._consensus.storage.files import open_file, sync_file, write_at
@@ -468,7 +468,7 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
     return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
 
 
-async def _member_list(connection: Connection) -> ClusterState | None:
+async def _member_list(connection: NodeConnection) -> ClusterState | None:
     """Return the cluster's state, or None if the node has no peers or does not reveal them."""
     with contextlib.suppress(TimeoutError, WaypostError):
         async with asyncio.timeout(TIMEOUT_S):
@@ -478,7 +478,7 @@ async def _member_list(connection: Connection) -> ClusterState | None:
 
 
 async def _check_security(
-    connection: Connection, status: NodeStatus, registry: ConnectionString | None
+    connection: NodeConnection, status: NodeStatus, registry: ConnectionString | None
 ) -> list[Finding]:
     """Check a member's clock skew and HTTPS certificate, and the validity of our token."""
     if status.mode == "open" and not status.https_port:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from waypost._client.link.connection import ClientOrigin, Connection, open_connection
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.link.failover import unreachable
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.addresses import Address
@@ -137,7 +137,7 @@ async def _request(server: str, kind: int, request: object, *, see: str) -> byte
         connection.abort("request completed")
 
 
-async def _reach(server: str) -> Connection:
+async def _reach(server: str) -> NodeConnection:
     whys: dict[Address, str] = {}
     registry = parse_connection_string(server)
     for address in registry.addresses:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from waypost._client.consumer.consumer_core import ConsumerCore
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender
 from waypost._client.provider.desired_state import error_of
@@ -163,7 +163,7 @@ class ClientCore(ConsumerCore):
         """Start closing the client, because the application's event loop has been closed."""
         self._start_closing(self._leave)
 
-    def _restore(self, connection: Connection) -> None:
+    def _restore(self, connection: NodeConnection) -> None:
         self.writes.connected(connection)
         self.session.connected(connection)
         super()._restore(connection)

@@ -26,7 +26,7 @@ from waypost._client.consumer.service_cache import (
     site_ages_ms,
 )
 from waypost._client.core import ClientCore
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import HOST_TO_FIND
 from waypost._client.provider.registration import (
@@ -784,7 +784,7 @@ class Registry:
         def has_instances() -> bool:
             return (recalled := cached()) is not None and bool(recalled.records)
 
-        async def connect() -> Connection:
+        async def connect() -> NodeConnection:
             if has_instances():
                 return await self._channel.connected_promptly()
             return await self._channel.connected(patient=cached() is None)

@@ -39,7 +39,7 @@ _ATTRIBUTE: Final = struct.Struct("=HH")
 _TCP_INFO: Final = struct.Struct("=44xI4xII76xI12xII")
 
 
-class Connection(NamedTuple):
+class SocketStatistics(NamedTuple):
     """The statistics of one socket. The times are in milliseconds before now."""
 
     host: str
@@ -114,7 +114,7 @@ def is_closed(listening: Listening) -> bool:
     return _sockets_at(listening, 1 << _LISTEN) == []
 
 
-def _sockets_at(listening: Listening, states: int) -> list[Connection] | None:
+def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | None:
     host, port, families = listening.host, listening.port, (socket.AF_INET, socket.AF_INET6)
     try:
         sockets = [each for family in families for each in _read(family, port, states)]
@@ -126,7 +126,7 @@ def _sockets_at(listening: Listening, states: int) -> list[Connection] | None:
     return sockets
 
 
-def _read(family: int, port: int, states: int) -> Iterator[Connection]:
+def _read(family: int, port: int, states: int) -> Iterator[SocketStatistics]:
     if sys.platform != "linux":
         raise OSError("sock_diag needs Linux")
     request = _REQUEST.pack(
@@ -145,7 +145,7 @@ def _read(family: int, port: int, states: int) -> Iterator[Connection]:
                 if int.from_bytes(local_port) != port:
                     continue
                 info = dict(_split(body[_SOCKET.size :], _ATTRIBUTE)).get(_INET_DIAG_INFO, b"")
-                yield Connection(
+                yield SocketStatistics(
                     socket.inet_ntop(family, address[:4] if family == socket.AF_INET else address),
                     state == _LISTEN,
                     inode,

@@ -14,7 +14,7 @@ from waypost._os.concealed import reveal
 from waypost._os.threads import refuse_eventlet
 from waypost._protocol.access.static_instances import is_static
 from waypost._serving.load_meter import LoadMeter
-from waypost._serving.settings import Settings, given, read_variables
+from waypost._serving.settings import InstanceSettings, given, read_variables
 from waypost._serving.target_check import HookedService
 from waypost.model import split_lane, validate_service
 
@@ -34,7 +34,7 @@ class Hook:
         """Read the environment. Raise ``Invalid`` for a malformed name or readiness port."""
         refuse_eventlet()
         validate_service(name)
-        self.settings = Settings(name, given(options), read_variables())
+        self.settings = InstanceSettings(name, given(options), read_variables())
         self.settings.ready_port()  # The owner's thread could only log the error.
         self.name = self.settings.name_in_lane
         self.is_in_code, self.meter = is_in_code, LoadMeter()

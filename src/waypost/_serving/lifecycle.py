@@ -36,7 +36,7 @@ from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyState
 from waypost._serving.messages import InFlight
 from waypost._serving.ready_port import ReadyPort
-from waypost._serving.settings import WARN_S, Settings
+from waypost._serving.settings import WARN_S, InstanceSettings
 from waypost._serving.sockets import Listening
 from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 from waypost.model import Instance
@@ -71,7 +71,7 @@ class Server:
         crash: How the server has crashed, or "".
     """
 
-    def __init__(self, settings: Settings, listening: Listening | None = None) -> None:
+    def __init__(self, settings: InstanceSettings, listening: Listening | None = None) -> None:
         self.settings = settings
         self.listening: Listening | None = listening
         self.changed = asyncio.Event()
@@ -249,7 +249,7 @@ class Lifecycle:
                 follow = partial(self._follow_readiness, self._core, registration)
                 self._following = start_task("readiness", follow)
 
-    async def _apply(self, settings: Settings, listening: Listening) -> None:
+    async def _apply(self, settings: InstanceSettings, listening: Listening) -> None:
         """Register the instance, or change it if its settings or its address have changed."""
         arguments = settings.arguments(listening, self._server.other_ports)
         client = {key: settings.get(key) for key in ("registry", "namespace", "registers")}
@@ -265,7 +265,7 @@ class Lifecycle:
             await self._leave()
             await self._register(settings, arguments)
 
-    async def _register(self, settings: Settings, arguments: dict[str, Any]) -> None:
+    async def _register(self, settings: InstanceSettings, arguments: dict[str, Any]) -> None:
         options = connect_options(settings.get("registry"), namespace=settings.get("namespace"))
         if options.static is not None or not settings.get("registers", True):
             static = (

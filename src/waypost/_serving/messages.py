@@ -13,7 +13,7 @@ import msgspec
 
 from waypost._os.concealed import reveal
 from waypost._protocol.reports.tally import AttemptKey
-from waypost._serving.settings import Settings
+from waypost._serving.settings import InstanceSettings
 from waypost._serving.sockets import Listening
 from waypost.model import LoadReport
 
@@ -31,7 +31,7 @@ class InFlight(NamedTuple):
 
 class State(msgspec.Struct, tag=True):
     pid: int
-    settings: Settings
+    settings: InstanceSettings
     phase: Phase
     library: str = ""
     addresses: tuple[Listening, ...] = ()

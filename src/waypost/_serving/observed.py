@@ -30,7 +30,7 @@ from waypost._serving.connections import FIRST_PAUSE_S, Connections, is_closed
 from waypost._serving.lifecycle import Server
 from waypost._serving.messages import InFlight, Poll, Report, State, decode_observation, encode
 from waypost._serving.processes import cpu_time, is_descendant
-from waypost._serving.settings import BLOCKED_S, Settings
+from waypost._serving.settings import BLOCKED_S, InstanceSettings
 from waypost._serving.sockets import Listening, preferred
 from waypost.model import LoadReport
 
@@ -181,7 +181,7 @@ class ObservedServer(Server):
         selected: The workers that form the registered server.
     """
 
-    def __init__(self, settings: Settings, listener: socket.socket, secret: str) -> None:
+    def __init__(self, settings: InstanceSettings, listener: socket.socket, secret: str) -> None:
         super().__init__(settings)
         self.why_waiting = "no worker has loaded the application. See the log of the server."
         self.connections: set[Worker] = set()

@@ -21,7 +21,7 @@ from waypost._os.threads import Flag, OsLock
 from waypost._serving.channel import ChannelAddress, listen
 from waypost._serving.lifecycle import RESPONSE_TIMEOUT_S, Ending, Events, Lifecycle
 from waypost._serving.observed import ObservedServer
-from waypost._serving.settings import LOOK_S, Settings
+from waypost._serving.settings import LOOK_S, InstanceSettings
 from waypost._serving.sockets import Listening, own_listener
 from waypost._serving.workers import SharedInstance, SoleWorker, join_workers, supervisor_id
 from waypost.errors import Unavailable
@@ -38,7 +38,9 @@ _STOP_STEPS: Final = 5
 class Owner(Events):
     """A lifecycle on the client thread, which records its instance for the other workers."""
 
-    def __init__(self, client_loop: ClientLoop, settings: Settings, workers: SoleWorker) -> None:
+    def __init__(
+        self, client_loop: ClientLoop, settings: InstanceSettings, workers: SoleWorker
+    ) -> None:
         self._client_loop, self._workers, self._pid = client_loop, workers, os.getpid()
         listener, self.address = listen()
         self.server = ObservedServer(settings, listener, self.address.secret)
@@ -56,7 +58,7 @@ class Owner(Events):
         self._task = asyncio.create_task(self._run())
 
     @staticmethod
-    def start(settings: Settings, workers: SoleWorker) -> "Owner":
+    def start(settings: InstanceSettings, workers: SoleWorker) -> "Owner":
         return open_client(lambda client_loop: Owner(client_loop, settings, workers))
 
     async def _run(self) -> None:
@@ -101,7 +103,7 @@ class Owner(Events):
 class Ownership:
     """Finds or becomes the owner of one instance, for all observers of it in this process."""
 
-    def __init__(self, settings: Settings, workers: SoleWorker) -> None:
+    def __init__(self, settings: InstanceSettings, workers: SoleWorker) -> None:
         self._settings, self._workers = settings, workers
         self._members: set[object] = set()
         self._owner: Owner | None = None
@@ -110,7 +112,7 @@ class Ownership:
         self.has_ended = Flag()
 
     @staticmethod
-    def join(member: object, settings: Settings, listening: Listening) -> "Ownership":
+    def join(member: object, settings: InstanceSettings, listening: Listening) -> "Ownership":
         """Return the object for the address that a server advertises."""
         name, (host, port) = settings.name_in_lane, settings.advertised(listening)
         key = name, settings.get("registry"), host, port, settings.get("id")
@@ -179,7 +181,7 @@ class Ownership:
             workers.note(None)
 
 
-def _longest_stop_s(settings: Settings) -> float:
+def _longest_stop_s(settings: InstanceSettings) -> float:
     return settings.requests_s + _STOP_STEPS * RESPONSE_TIMEOUT_S
 
 

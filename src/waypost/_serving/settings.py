@@ -80,7 +80,7 @@ def service_of(name: str) -> str:
     return split_lane(name)[0].lower()
 
 
-class Settings(NamedTuple):
+class InstanceSettings(NamedTuple):
     """An option takes precedence over a variable. The keys are those of ``HookOptions``."""
 
     name: str
@@ -93,7 +93,7 @@ class Settings(NamedTuple):
     def get(self, key: str, default: Any = None) -> Any:
         return self.options.get(key, self.variables.get(key, default))
 
-    def with_hook(self, hook: "Settings") -> "Settings":
+    def with_hook(self, hook: "InstanceSettings") -> "InstanceSettings":
         """Add the settings of a hook, which replace all others except for the ports."""
         options = self.options | hook.options | _only(self.options, "port", "ready_port")
         # A program's own $WAYPOST may name a file that ends with one of its workers.

@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.waiting import poll_until
 from waypost._cli.run.load import open_requests
-from waypost._serving.connections import Connection, Connections
+from waypost._serving.connections import Connections, SocketStatistics
 from waypost._serving.sockets import Listening
 
 PROGRAM = """
@@ -155,7 +155,7 @@ def test_connections_of_another_address_are_ignored() -> None:
 
 
 def test_request_in_the_tick_of_the_last_response_is_busy() -> None:
-    tied = Connection(
+    tied = SocketStatistics(
         "", False, 1, 0, 0, 9000, 9000, 9000, 3, data_segments_received=2, data_segments_sent=1
     )
 
@@ -181,7 +181,7 @@ def test_running_and_queued_requests_are_added_up() -> None:
 
 
 def test_idle_connection_ends_sooner_than_a_pause_of_a_stream() -> None:
-    idle = Connection("", False, 1, 0, 0, 2000, 2010, 2000, 2, 1, 1)
+    idle = SocketStatistics("", False, 1, 0, 0, 2000, 2010, 2000, 2, 1, 1)
 
     assert not idle.may_be_streaming
     assert idle._replace(sent_ms=1000, received_ms=1010).may_be_streaming

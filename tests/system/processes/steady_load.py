@@ -19,7 +19,7 @@ from simulator.checkers.session_guarantees import check_monotonic, check_stalene
 from simulator.checkers.witness import check_witness
 from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._client.link.channel import Channel
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender
 from waypost._client.settings.options import ConnectOptions
@@ -219,7 +219,7 @@ class LoadClient:
 
     # Callbacks of the channel
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         self._writes.connected(connection)
         self._writes.open()
 

@@ -14,7 +14,7 @@ from waypost._serving import channel, observed
 from waypost._serving.messages import Phase, Report, State
 from waypost._serving.observed import ObservedServer
 from waypost._serving.observer import Link
-from waypost._serving.settings import Settings
+from waypost._serving.settings import InstanceSettings
 from waypost._serving.sockets import Listening
 from waypost.model import LoadReport
 
@@ -27,7 +27,13 @@ class Program(NamedTuple):
     def connect(self, port: int, phase: Phase = "serving", **options: Any) -> Link:
         link = self.links.enter_context(closing(Link(self.address)))
         link.send(
-            State(os.getpid(), Settings("orders", options, {}), phase, "", (Listening("", port),))
+            State(
+                os.getpid(),
+                InstanceSettings("orders", options, {}),
+                phase,
+                "",
+                (Listening("", port),),
+            )
         )
         return link
 
@@ -45,7 +51,7 @@ class Program(NamedTuple):
 @pytest.fixture
 async def program() -> AsyncIterator[Program]:
     listener, address = channel.listen()
-    server = ObservedServer(Settings("orders", {}, {}), listener, address.secret)
+    server = ObservedServer(InstanceSettings("orders", {}, {}), listener, address.secret)
     task = asyncio.create_task(server.watch())
     with ExitStack() as links:
         yield Program(server, address, links)

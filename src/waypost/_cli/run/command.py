@@ -37,7 +37,7 @@ from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._protocol.access.connection_string import may_have_token
 from waypost._proxy.upstreams import Upstream, loopback_exemptions, open_fixed, open_in_variable
 from waypost._serving import channel
-from waypost._serving.settings import DRAIN_S, STREAM_S, Settings, service_of
+from waypost._serving.settings import DRAIN_S, STREAM_S, InstanceSettings, service_of
 from waypost._serving.sockets import open_ready_port
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, library_of
@@ -242,7 +242,7 @@ def _start_provider(
     command: Sequence[str],
     env: dict[str, str],
     sockets: _Sockets,
-    settings: Settings,
+    settings: InstanceSettings,
     stop_signal: int,
     load_from: str,
 ) -> "_Follow":

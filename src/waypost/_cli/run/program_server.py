@@ -26,7 +26,7 @@ from waypost._serving.connections import is_closed
 from waypost._serving.messages import InFlight
 from waypost._serving.observed import UNIX_ONLY, ObservedServer
 from waypost._serving.processes import descendants
-from waypost._serving.settings import STARTING, WARN_S, Settings
+from waypost._serving.settings import STARTING, WARN_S, InstanceSettings
 from waypost._serving.sockets import (
     Listening,
     count_waiting,
@@ -61,7 +61,7 @@ class ProgramServer(ObservedServer):
     stop_program: Callable[[], Awaitable[None]]
 
     def __init__(
-        self, settings: Settings, listener: socket.socket, secret: str, load_from: str
+        self, settings: InstanceSettings, listener: socket.socket, secret: str, load_from: str
     ) -> None:
         super().__init__(settings, listener, secret)
         self._found: Listening | None = None

@@ -26,7 +26,7 @@ from waypost._net.host_port import join_host_port
 from waypost._os import signals
 from waypost._protocol.native.provider_wire import Drained
 from waypost._serving.lifecycle import RESPONSE_TIMEOUT_S, Events, Lifecycle, Server, announcement
-from waypost._serving.settings import LOOK_S, WARN_S, Settings
+from waypost._serving.settings import LOOK_S, WARN_S, InstanceSettings
 from waypost._serving.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.model import Instance
@@ -80,7 +80,7 @@ class _Command(Events):
 class RegisterCommand(_Command):
     """Keeps a fixed address registered. Unlike ``waypost run``, it ends if that is impossible."""
 
-    def __init__(self, settings: Settings, ready_socket: socket.socket | None) -> None:
+    def __init__(self, settings: InstanceSettings, ready_socket: socket.socket | None) -> None:
         super().__init__(Server(settings, Listening("", settings.get("port"))), ready_socket)
         self._is_permanent = settings.get("ttl") == 0
         self._error: WaypostError | None = None

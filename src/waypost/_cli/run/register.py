@@ -22,7 +22,7 @@ from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_wildcard
 from waypost.errors import Invalid
 
 if TYPE_CHECKING:
-    from waypost._serving.settings import Settings
+    from waypost._serving.settings import InstanceSettings
 
 instance_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
     click.option(
@@ -132,12 +132,12 @@ def register(name: str, **options: Any) -> int | None:
     )
 
 
-def settings_of(name: str, options: dict[str, Any]) -> "Settings":
+def settings_of(name: str, options: dict[str, Any]) -> "InstanceSettings":
     """Return the settings for the current command's options, or raise ``Invalid``.
 
     The program of ``waypost run`` waits for this function, so it must not import the client.
     """
-    from waypost._serving.settings import Settings, given, read_variables
+    from waypost._serving.settings import InstanceSettings, given, read_variables
 
     values = given({key: value for key, value in options.items() if is_given(key)})
     values.pop("check_interval", None)
@@ -156,12 +156,12 @@ def settings_of(name: str, options: dict[str, Any]) -> "Settings":
         "registry": conceal(values.pop("server", None)),
         "version": values.pop("version", None),
     }
-    settings = Settings(name, values, read_variables() | given(variables))
+    settings = InstanceSettings(name, values, read_variables() | given(variables))
     _validate(settings)
     return settings
 
 
-def _validate(settings: "Settings") -> None:
+def _validate(settings: "InstanceSettings") -> None:
     from waypost._protocol.access.connection_string import parse_connection_string
     from waypost._protocol.access.static_instances import is_static
     from waypost.model import Instance, validate_instance, validate_ttl

@@ -22,7 +22,7 @@ from waypost._client.consumer.service import LiveService
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.consumer.traffic import TrafficReporter
 from waypost._client.link.channel import Channel
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.arguments import query_of
 from waypost._client.settings.lanes import own_lane
 from waypost._client.settings.namespace import DefaultNamespace
@@ -239,17 +239,17 @@ class ConsumerCore:
 
     # ChannelListener callbacks
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         """Restore the client's state on a new connection."""
         self.site_names = connection.welcome.sites
         self._learn_namespace(connection)
         connection.on_data = self.pauses.note_running
         self._restore(connection)
 
-    def _restore(self, connection: Connection) -> None:
+    def _restore(self, connection: NodeConnection) -> None:
         self.views.connected(connection)
 
-    def _learn_namespace(self, connection: Connection) -> None:
+    def _learn_namespace(self, connection: NodeConnection) -> None:
         was_final, assumed = self.namespace.is_final, self.namespace.name
         self.namespace.connected(connection.registry, connection.welcome)
         if not was_final:

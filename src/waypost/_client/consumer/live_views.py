@@ -38,7 +38,7 @@ from waypost._client.consumer.suspects import Suspects
 from waypost._client.consumer.view import Key, View
 from waypost._client.consumer.view_roles import ViewRoles
 from waypost._client.link.channel import Channel
-from waypost._client.link.connection import Connection, error_of
+from waypost._client.link.connection import NodeConnection, error_of
 from waypost._client.settings.namespace import DefaultNamespace
 from waypost._os.client_thread import ClientLoop, on_client_loop
 from waypost._os.safe_logging import SafeLogger
@@ -677,7 +677,7 @@ class LiveViews:
         self.channel = channel
         self.namespace = namespace
         self.cache = cache
-        self.connection: Connection | None = None
+        self.connection: NodeConnection | None = None
         self.node: NodeProgress | None = None
         """The progress of the connected node, or None if the client has never connected."""
         self.by_id: dict[int, LiveView] = {}
@@ -774,7 +774,7 @@ class LiveViews:
 
     # ChannelListener callbacks
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         """Resume all watches on a new connection."""
         self._note_time()
         if self.connection is not None:

@@ -12,7 +12,7 @@ from typing import Final
 
 from waypost._client.consumer.service_cache import STALE_MS
 from waypost._client.link.backoff import Backoff
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._protocol.native import wire
 
 POLL: Final = Backoff(base_ms=50, cap_ms=2_000)
@@ -26,7 +26,7 @@ during an outage.
 class NodeProgress:
     """The cluster, revision and age of the node at the other end of one connection."""
 
-    def __init__(self, connection: Connection, on_change: Callable[[], None]) -> None:
+    def __init__(self, connection: NodeConnection, on_change: Callable[[], None]) -> None:
         """Start from the node's welcome. ``on_change`` is called after each status response."""
         self.cluster = connection.welcome.cluster
         self.revision = connection.welcome.revision

@@ -19,11 +19,11 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Protocol
 
-from waypost._client.link.connection import ClientOrigin, Connection, open_connection
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.link.failover import (
     SEARCH_BACKOFF,
     Attempt,
-    Failover,
+    NodeFailover,
     describe_failures,
     search_wait_ms,
     unreachable,
@@ -93,7 +93,7 @@ without opening a second connection.
 class ChannelListener(Protocol):
     """Receives connection events from a ``Channel``."""
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         """Start using a new connection."""
         ...
 
@@ -116,13 +116,13 @@ class Channel:
         self._failed_searches = 0
         """The number of consecutive attempts to leave the current connection that have failed."""
         self._searched_at = 0.0
-        self._retiring: set[Connection] = set()
+        self._retiring: set[NodeConnection] = set()
         """The earlier connections that are still open after a failover."""
         self._token_warning: asyncio.TimerHandle | None = None
-        self._failover = Failover(options.addresses, random)
+        self._failover = NodeFailover(options.addresses, random)
         self._listener: ChannelListener
         self._connect_timeout_s = options.connect_timeout_s
-        self._connection: Connection | None = None
+        self._connection: NodeConnection | None = None
         self._attempt: asyncio.Timeout | None = None
         """The handle that interrupts the current connection attempt, or the delay before it."""
         self._has_connected = self._has_skipped = False
@@ -141,7 +141,7 @@ class Channel:
         self._task = start_task("connection", self._run)
 
     @property
-    def connection(self) -> Connection | None:
+    def connection(self) -> NodeConnection | None:
         """The open connection, or None while disconnected."""
         connection = self._connection
         return connection if connection is not None and connection.is_open else None
@@ -168,7 +168,7 @@ class Channel:
             return ""
         return describe_failures("Could not connect to the registry", self._failover.whys)
 
-    async def connected(self, *, patient: bool = True, insist: bool = False) -> Connection:
+    async def connected(self, *, patient: bool = True, insist: bool = False) -> NodeConnection:
         """Wait for an open connection and return it.
 
         Args:
@@ -189,7 +189,7 @@ class Channel:
                 raise self.unavailable()
             await self._changed.wait()
 
-    async def connected_promptly(self) -> Connection:
+    async def connected_promptly(self) -> NodeConnection:
         """Return a connection to a caller that can use cached data instead.
 
         Raises:
@@ -232,13 +232,13 @@ class Channel:
         finally:
             timer.cancel()
 
-    async def _connected_within(self, outage_s: float) -> Connection | None:
+    async def _connected_within(self, outage_s: float) -> NodeConnection | None:
         with suppress(TimeoutError):
             async with asyncio.timeout_at(self._disconnected_at + outage_s):
                 return await self.connected(patient=False)
         return None
 
-    async def reconnected(self, skip_after_s: float) -> Connection:
+    async def reconnected(self, skip_after_s: float) -> NodeConnection:
         """Return a connection after a pause of the process, which may have outlasted an outage.
 
         A call is waiting, so the first node gets only ``skip_after_s`` if there is another one.
@@ -277,7 +277,7 @@ class Channel:
             return type(self.refusal)(self.refusal.message)
         return unreachable(self._failover.whys)
 
-    async def elsewhere(self, than: Connection, *, able: bool = False) -> Connection:
+    async def elsewhere(self, than: NodeConnection, *, able: bool = False) -> NodeConnection:
         """Open a second connection to a different node. The caller must close the new connection.
 
         If the current node has recommended another node, that node is tried first. If ``able`` is
@@ -386,7 +386,7 @@ class Channel:
             else:
                 await self._stay(connection)
 
-    async def _connect(self, attempt: Attempt) -> Connection:
+    async def _connect(self, attempt: Attempt) -> NodeConnection:
         try:
             async with asyncio.timeout(None) as self._attempt:
                 await asyncio.sleep(attempt.wait_ms / 1000)
@@ -395,7 +395,7 @@ class Channel:
         finally:
             self._attempt = None
 
-    async def _stay(self, connection: Connection) -> None:
+    async def _stay(self, connection: NodeConnection) -> None:
         """Use ``connection``, and return when the client is disconnected.
 
         If a failover is requested in the meantime, switch to another node without disconnecting.
@@ -423,7 +423,7 @@ class Channel:
             raise
         self._note_lost(connection, connection.closed.result())
 
-    def _note_lost(self, connection: Connection, why: str) -> None:
+    def _note_lost(self, connection: NodeConnection, why: str) -> None:
         self._connection, self._disconnected_at = None, self._loop.time()
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
         self._failover.lost(connection.address, why, lived_ms)
@@ -431,7 +431,7 @@ class Channel:
         self._listener.disconnected()
         self._notify_waiters()
 
-    async def _successor(self, connection: Connection) -> Connection | None:
+    async def _successor(self, connection: NodeConnection) -> NodeConnection | None:
         if not self.has_choice:
             return None
         if self._loop.time() - self._searched_at > 2 * SEARCH_BACKOFF.cap_ms / 1000:
@@ -461,7 +461,7 @@ class Channel:
             return None
         return other
 
-    def _hand_over(self, connection: Connection, successor: Connection) -> None:
+    def _hand_over(self, connection: NodeConnection, successor: NodeConnection) -> None:
         """Close the old connection once the session is attached to the new connection.
 
         Until then, the old connection keeps the session alive, so consumers see no interruption.
@@ -482,7 +482,7 @@ class Channel:
         # those requests.
         self._loop.call_soon(lambda: successor.wait_for_responses().add_done_callback(end))
 
-    async def _rest(self, connection: Connection) -> None:
+    async def _rest(self, connection: NodeConnection) -> None:
         """Back off after a failed search, and ignore the requests to leave that arrive meanwhile.
 
         The sources of these requests repeat them. Only a stopping node sends its request once.
@@ -493,7 +493,7 @@ class Channel:
         if self.has_choice and connection.is_going_away:
             self.leave()
 
-    def _use(self, connection: Connection) -> None:
+    def _use(self, connection: NodeConnection) -> None:
         self._connection, self._failed_searches = connection, 0
         if connection.welcome.cluster != self.cluster:
             if self.cluster:
@@ -568,5 +568,5 @@ def _addresses(texts: Sequence[str]) -> list[Address]:
     return addresses
 
 
-def _is_same_node(a: Connection, b: Connection) -> bool:
+def _is_same_node(a: NodeConnection, b: NodeConnection) -> bool:
     return (a.welcome.cluster, a.welcome.node) == (b.welcome.cluster, b.welcome.node)

@@ -102,7 +102,7 @@ FrameHandler = Callable[[int, int, bytes], None]
 """A callback for watch events, which receives the frame kind, the watch id and the body."""
 
 
-OnWritten = Callable[["Connection", int, int, bytes], None]
+OnWritten = Callable[["NodeConnection", int, int, bytes], None]
 """A callback for write responses, which receives the connection, frame kind, id and body."""
 
 
@@ -131,7 +131,7 @@ class ClientOrigin:
         return self._last_id
 
 
-class Connection(asyncio.Protocol):
+class NodeConnection(asyncio.Protocol):
     """The client side of one connection. Create it with ``open_connection``."""
 
     def __init__(self, address: Address, origin: ClientOrigin) -> None:
@@ -515,7 +515,9 @@ async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
             timer.cancel()
 
 
-async def open_connection(address: Address, timeout_s: float, origin: ClientOrigin) -> Connection:
+async def open_connection(
+    address: Address, timeout_s: float, origin: ClientOrigin
+) -> NodeConnection:
     """Connect to a node and perform the handshake. The timeout excludes the name lookup.
 
     Raises:
@@ -526,7 +528,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     registry = None if origin.registry is None else origin.registry.present()
     fingerprint = "" if registry is None else registry.fingerprint
     jwt_file = None if registry is None else registry.jwt_file
-    connection = Connection(address, origin)
+    connection = NodeConnection(address, origin)
     connection.registry = registry
     tls_began = asyncio.Event()
     if fingerprint:
@@ -561,13 +563,15 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     return connection
 
 
-def _say_hello(connection: Connection, origin: ClientOrigin, token: str) -> asyncio.Future[bytes]:
+def _say_hello(
+    connection: NodeConnection, origin: ClientOrigin, token: str
+) -> asyncio.Future[bytes]:
     """Start the handshake. A coroutine would put the token into the traceback of a refusal."""
     hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token, traffic=True)
     return connection.start_request(wire.HELLO, wire.encode(hello))
 
 
-async def _log_in(connection: Connection, origin: ClientOrigin, jwt_file: Path) -> bytes:
+async def _log_in(connection: NodeConnection, origin: ClientOrigin, jwt_file: Path) -> bytes:
     """Perform the handshake with the token of an earlier login, or else with a new token."""
     # A login may need a quorum and the issuer, but an earlier token needs neither.
     has_expired = False
@@ -609,7 +613,7 @@ def _ignore(kind: int, frame_id: int, body: bytes) -> None:
     """Discard a watch event. This is the default handler until a real handler is installed."""
 
 
-def _nobodys(connection: Connection, kind: int, write_id: int, body: bytes) -> None:
+def _nobodys(connection: NodeConnection, kind: int, write_id: int, body: bytes) -> None:
     """Discard a write response. This is the default handler until a real handler is installed."""
 
 
@@ -617,7 +621,7 @@ def _nothing() -> None:
     """Do nothing."""
 
 
-_connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+_connections: weakref.WeakSet[NodeConnection] = weakref.WeakSet()
 
 
 def _let_go_in_child() -> None:

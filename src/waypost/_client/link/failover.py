@@ -64,7 +64,7 @@ class Attempt(msgspec.Struct, frozen=True, gc=False):
     """The factor by which to multiply the connect timeout."""
 
 
-class Failover:
+class NodeFailover:
     """The order in which one client tries the addresses of a registry."""
 
     __slots__ = (

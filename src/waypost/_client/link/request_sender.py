@@ -13,7 +13,7 @@ from typing import Final
 
 from waypost._client.link.backoff import Backoff
 from waypost._client.link.channel import Channel
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.link.failover import describe_failures
 from waypost._os.client_thread import CLOSED
 from waypost._os.rng import random
@@ -44,7 +44,7 @@ This steady refill allows retries even if the client sends few requests.
 """
 
 
-class RetryBudget:
+class RequestRetryBudget:
     """A token bucket that limits a client's retries, modeled on Finagle's ``RetryBudget``.
 
     Each request earns a fraction of a token, and each retry costs one token, so retries cannot
@@ -84,7 +84,7 @@ class RequestSender:
     def __init__(self, channel: Channel, timeout_s: float) -> None:
         self._channel = channel
         self._timeout_s = timeout_s
-        self._budget = RetryBudget(_now_ms())
+        self._budget = RequestRetryBudget(_now_ms())
         self._is_closed = False
 
     def close(self) -> None:
@@ -100,7 +100,7 @@ class RequestSender:
         kind: int,
         request: Callable[[], object] | None = None,
         *,
-        connect: Callable[[], Awaitable[Connection]] | None = None,
+        connect: Callable[[], Awaitable[NodeConnection]] | None = None,
         more_s: float = 0.0,
     ) -> bytes:
         """Send a request, retrying if necessary, and return the response body.
@@ -119,7 +119,7 @@ class RequestSender:
         deadline = loop.time() + timeout_s
         tried: list[tuple[Address, str]] = []
         refused: Unavailable | None = None
-        refused_by: Connection | None = None
+        refused_by: NodeConnection | None = None
         try:
             async with asyncio.timeout_at(deadline):
                 while True:
@@ -156,7 +156,7 @@ class RequestSender:
             ) from None
 
     async def _send_to_other_node(
-        self, than: Connection, kind: int, request: Callable[[], object] | None
+        self, than: NodeConnection, kind: int, request: Callable[[], object] | None
     ) -> bytes:
         other = await self._channel.elsewhere(than)
         try:

@@ -17,7 +17,7 @@ import msgspec
 
 from waypost._client.link.backoff import Retry
 from waypost._client.link.channel import Channel
-from waypost._client.link.connection import Connection, error_of
+from waypost._client.link.connection import NodeConnection, error_of
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import ClientCommand, Outcome, cost_of
 from waypost._protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
@@ -167,7 +167,7 @@ class WriteSender:
         self.retry = Retry(self._resend_refused, channel.leave)
         self._channel = channel
         self._window: WriteWindow[asyncio.Future[Written]] = WriteWindow(channel.identity.next_id)
-        self._connection: Connection | None = None
+        self._connection: NodeConnection | None = None
         self._is_open = False
         self._refused: dict[int, _Batch] = {}
         """The batches that failed temporarily and are waiting for a retry."""
@@ -215,7 +215,7 @@ class WriteSender:
 
     # Connection events
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         """Switch to a new connection. No writes are sent on it until ``open`` is called."""
         self.disconnected()
         self._connection = connection
@@ -261,7 +261,7 @@ class WriteSender:
 
     # Receiving
 
-    def _take(self, connection: Connection, kind: int, batch_id: int, body: bytes) -> None:
+    def _take(self, connection: NodeConnection, kind: int, batch_id: int, body: bytes) -> None:
         """Handle the response to a write."""
         batch = self._window.find(batch_id)
         if batch is None:

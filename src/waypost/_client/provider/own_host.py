@@ -12,7 +12,7 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final, Literal
 
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.provider.desired_state import HOST_TO_FIND
 from waypost._net.host_names import address_family, is_ip_address
 from waypost._net.ip import is_loopback
@@ -57,7 +57,7 @@ def random_id(instance: Instance) -> str:
     return generated_id(instance.service, instance.port, secrets.token_bytes())
 
 
-def current_host(connection: Connection, instance: Instance) -> str:
+def current_host(connection: NodeConnection, instance: Instance) -> str:
     """Return an instance's default host, which is chosen again if the machine has lost it.
 
     A host that still exists stays, so that a failover to another node does not move the instance.
@@ -78,7 +78,7 @@ def current_host(connection: Connection, instance: Instance) -> str:
     return host
 
 
-def default_host(connection: Connection, port: int) -> str:
+def default_host(connection: NodeConnection, port: int) -> str:
     """Return the host at which consumers can reach a port of this machine."""
     host = _host_for_registry(connection, port)
     # An asyncio server on "::", such as uvicorn, accepts no IPv4 connections.
@@ -118,7 +118,7 @@ def _global_ipv6_addresses() -> list[str]:
     ]
 
 
-def _host_for_registry(connection: Connection, port: int) -> str:
+def _host_for_registry(connection: NodeConnection, port: int) -> str:
     local, public = connection.local_host, connection.welcome.public_host
     if not public or local not in ("127.0.0.1", "::1"):
         return local

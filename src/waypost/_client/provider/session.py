@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from waypost._client.consumer.live_views import LiveViews
 from waypost._client.link.backoff import Retry
 from waypost._client.link.channel import Channel
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender, Written
 from waypost._client.provider.check import Check
@@ -108,7 +108,7 @@ class ClientSession:
         self._is_attached = False
         self._attach_denial: Denied | None = None
         self._attaching: asyncio.Future[bytes] | None = None
-        self._connection: Connection | None = None
+        self._connection: NodeConnection | None = None
         self._is_careful = False
         """Whether commands are currently sent one at a time instead of in batches.
 
@@ -319,7 +319,7 @@ class ClientSession:
 
     # ChannelListener callbacks
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         """Attach the session to a new connection, and re-register any missing instances."""
         self.disconnected()
         if connection.welcome.cluster != self._cluster:
@@ -349,7 +349,7 @@ class ClientSession:
         self._is_attached = False
         self._retry.later(UnknownSession("The session is not attached to this connection."))
 
-    def _moved(self, connection: Connection) -> None:
+    def _moved(self, connection: NodeConnection) -> None:
         """Reattach the session after the node reports that another connection has taken it over."""
         if connection is self._connection and self._is_attached:
             log.warning(
@@ -409,13 +409,13 @@ class ClientSession:
             self._lease_ms = ttl_ms, grace_ms
             self._is_attached = False
 
-    def _attach(self, connection: Connection, lease_ms: tuple[int, int]) -> None:
+    def _attach(self, connection: NodeConnection, lease_ms: tuple[int, int]) -> None:
         self._requested_ms, connection.lease_ms = lease_ms, lease_ms[0]
         body = wire.encode(provider_wire.AttachSession(self._session_id, *lease_ms))
         self._attaching = connection.start_request(wire.ATTACH, body)
         self._attaching.add_done_callback(partial(self._attached, connection))
 
-    def _attached(self, connection: Connection, response: "asyncio.Future[bytes]") -> None:
+    def _attached(self, connection: NodeConnection, response: "asyncio.Future[bytes]") -> None:
         if response is not self._attaching:
             response.exception()  # Keep asyncio from logging the error of an earlier connection.
             return

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost.errors import Unavailable, WaypostError
 
 IDLE_S: Final = 60.0
@@ -14,9 +14,9 @@ IDLE_S: Final = 60.0
 class Link:
     """A separate connection for one kind of work, so that this work delays no other kind."""
 
-    def __init__(self, connect: Callable[[], Awaitable[Connection]]) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[NodeConnection]]) -> None:
         self._connect = connect
-        self._opening: asyncio.Task[Connection | WaypostError] | None = None
+        self._opening: asyncio.Task[NodeConnection | WaypostError] | None = None
         self._idle: asyncio.TimerHandle | None = None
 
     async def request(self, kind: int, body: bytes) -> bytes:
@@ -36,7 +36,7 @@ class Link:
         why = result.message if isinstance(result, WaypostError) else "the connection was closed"
         raise Unavailable(f"The agent cannot open another connection to the node ({why}).")
 
-    async def _open(self) -> Connection | WaypostError:
+    async def _open(self) -> NodeConnection | WaypostError:
         try:
             return await self._connect()
         except WaypostError as error:
@@ -51,6 +51,6 @@ class Link:
             connection.abort("closed by the agent")
 
 
-def _connection_of(opening: "asyncio.Task[Connection | WaypostError]") -> Connection | None:
+def _connection_of(opening: "asyncio.Task[NodeConnection | WaypostError]") -> NodeConnection | None:
     result = None if opening.cancelled() else opening.result()
-    return result if isinstance(result, Connection) and result.is_open else None
+    return result if isinstance(result, NodeConnection) and result.is_open else None

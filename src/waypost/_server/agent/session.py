@@ -24,7 +24,7 @@ from typing import Final
 from msgspec import structs
 
 from waypost._client.link.channel import Channel
-from waypost._client.link.connection import Connection, open_connection
+from waypost._client.link.connection import NodeConnection, open_connection
 from waypost._client.link.login import UnreadableJwt
 from waypost._client.settings.options import CONNECT_TIMEOUT_S, ConnectOptions
 from waypost._net.ip import is_loopback
@@ -146,7 +146,7 @@ class AgentSession:
         self.replay = Replay(journal, self.accounts, self.send, default_token, self._replayed)
 
     @property
-    def connection(self) -> Connection | None:
+    def connection(self) -> NodeConnection | None:
         """The native connection, or None while disconnected."""
         return self._channel.connection if self.tunnels is not None else None
 
@@ -247,7 +247,7 @@ class AgentSession:
         self._links.append(Link(self._connect_again))
         return self._links[-1]
 
-    async def _connect_again(self) -> Connection:
+    async def _connect_again(self) -> NodeConnection:
         if (connection := self.connection) is None:
             raise NotSent(self._why)
         return await open_connection(connection.address, CONNECT_TIMEOUT_S, self._channel.identity)
@@ -260,7 +260,7 @@ class AgentSession:
 
     # ChannelListener
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         self._close_tunnels()
         self._state, self._is_open, self.refusal = None, False, None
         self._returns_s = time.monotonic() + RETURN_S
@@ -276,7 +276,7 @@ class AgentSession:
         self._close_tunnels()
         self._lose_sync("The agent has lost its connection to the registry.")
 
-    def _open_tunnels(self, connection: Connection) -> None:
+    def _open_tunnels(self, connection: NodeConnection) -> None:
         with contextlib.suppress(Unavailable):  # Keep the old token while its file is replaced.
             self._registry = self._registry.present()
         self.tunnels = Tunnels(connection.address, self._registry.fingerprint, self._hello)
@@ -372,7 +372,7 @@ class AgentSession:
             self.name, self.address, key=self._key, run=self._run, accepted_by=self._accepted_by
         )
 
-    async def _report(self, connection: Connection) -> None:
+    async def _report(self, connection: NodeConnection) -> None:
         mark, now_s = self._journal.mark(), time.monotonic()
         failing_s = now_s - min(self._failing_s.values(), default=now_s)
         if failing_s > LOST_CHECKS_S / 3:

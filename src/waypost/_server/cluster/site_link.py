@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from waypost._client.consumer.live_views import HOLD_S
 from waypost._client.link.channel import Channel
-from waypost._client.link.connection import Connection, error_of
+from waypost._client.link.connection import NodeConnection, error_of
 from waypost._client.settings.options import ConnectOptions
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.native import wire
@@ -143,7 +143,7 @@ class SiteLink:
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._watching: Connection | None = None
+        self._watching: NodeConnection | None = None
         """The connection that delivered the latest snapshot and now delivers the changes."""
         self._watch_id = 0
         self._watched_at_s = 0.0
@@ -178,7 +178,7 @@ class SiteLink:
 
     # Channel callbacks
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         self._watch_id = 0
         connection.on_event = partial(self._enqueue, connection)
         task = asyncio.create_task(self._follow(connection))
@@ -202,7 +202,7 @@ class SiteLink:
             elif ticks >= SILENT_TICKS:
                 self._set_unready_reason("The site is not responding.")
 
-    async def _follow(self, connection: Connection) -> None:
+    async def _follow(self, connection: NodeConnection) -> None:
         while connection is self._channel.connection:
             try:
                 await self._poll(connection)
@@ -211,7 +211,7 @@ class SiteLink:
                     self._set_unready_reason(str(error))
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _poll(self, connection: Connection) -> None:
+    async def _poll(self, connection: NodeConnection) -> None:
         """Fetch the remote node's status, and start the watch if no watch is running yet."""
         site, requested_s = self.site, time.monotonic()
         status = wire.decode_status(await connection.request(wire.STATUS))
@@ -284,7 +284,7 @@ class SiteLink:
 
     # The watch
 
-    def _enqueue(self, connection: Connection, kind: int, watch_id: int, body: bytes) -> None:
+    def _enqueue(self, connection: NodeConnection, kind: int, watch_id: int, body: bytes) -> None:
         if self._queue.qsize() >= QUEUED_MAX:
             connection.abort("The site sends changes faster than this node can apply them.")
         else:
@@ -309,7 +309,9 @@ class SiteLink:
                 if self._channel.connection is not None:
                     self._channel.connection.abort("The link needs a new snapshot.")
 
-    async def _take(self, connection: Connection, kind: int, watch_id: int, body: bytes) -> None:
+    async def _take(
+        self, connection: NodeConnection, kind: int, watch_id: int, body: bytes
+    ) -> None:
         if watch_id != self._watch_id:
             return
         if kind == wire.RULES:
@@ -362,7 +364,7 @@ class SiteLink:
         elif self._awaited:
             self._awaited.discard((instance.service, instance.id))
 
-    async def _replace(self, connection: Connection, revision: Revision) -> None:
+    async def _replace(self, connection: NodeConnection, revision: Revision) -> None:
         site, cluster = self.site, connection.welcome.cluster
         updates, self._parts = self._parts, {}
         rules = self._take_rules(updates)

@@ -15,7 +15,7 @@ from waypost._serving.channel import parent_owners
 from waypost._serving.hook import Hook, hooks_in
 from waypost._serving.messages import State
 from waypost._serving.observer import CallSoon, Link, Observer, leave_all, observers
-from waypost._serving.settings import Settings, service_of
+from waypost._serving.settings import InstanceSettings, service_of
 from waypost._serving.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.integrations._patches import automatic, warn
@@ -138,7 +138,13 @@ def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
         with suppress(OSError):  # The observers report the error.
             links.append(link := Link(owner))
             link.send(
-                State(os.getpid(), Settings(name, {}, {}), "starting", library, tuple(addresses))
+                State(
+                    os.getpid(),
+                    InstanceSettings(name, {}, {}),
+                    "starting",
+                    library,
+                    tuple(addresses),
+                )
             )
     try:
         yield

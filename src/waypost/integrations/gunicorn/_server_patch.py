@@ -18,7 +18,7 @@ from waypost._serving.hook import hooks_in
 from waypost._serving.lifespan import follow_lifespan
 from waypost._serving.measured_apps import MeasuredAsgi, MeasuredWsgi, is_callable_with
 from waypost._serving.observer import stop_signal
-from waypost._serving.settings import Settings, read_variables, service_of
+from waypost._serving.settings import InstanceSettings, read_variables, service_of
 from waypost._serving.sockets import Listening
 from waypost._serving.stop_signal import StopSignal
 from waypost.integrations._patches import automatic
@@ -57,7 +57,9 @@ def _setup(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
 
 def _start(wrapped: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
     wrapped(*args, **kwargs)
-    settings = [Settings(name, dict(each), read_variables()) for name, each in automatic.items()]
+    settings = [
+        InstanceSettings(name, dict(each), read_variables()) for name, each in automatic.items()
+    ]
     for hook in hooks_in(arbiter.app.callable):
         hook.on_served()
         settings.append(hook.settings)
@@ -68,7 +70,7 @@ def _start(wrapped: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
     _announce([each.getsockname() for each in arbiter.LISTENERS] or arbiter.cfg.address)
 
 
-def _own(arbiter: Any, settings: list[Settings]) -> None:
+def _own(arbiter: Any, settings: list[InstanceSettings]) -> None:
     from waypost._serving.owner import Owner
     from waypost._serving.workers import SoleWorker
 

@@ -14,7 +14,7 @@ from tests.support.scripted_node import Peer, ScriptedNode, attaches, registers_
 from tests.support.waiting import wait_until
 from waypost._client.link.backoff import Backoff
 from waypost._client.link.channel import RETIRE_S, Channel
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.options import ConnectOptions
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.native import provider_wire, wire
@@ -28,11 +28,11 @@ class RecordingListener:
     """A listener that queues each new connection, and None for each disconnect."""
 
     def __init__(self) -> None:
-        self.received: asyncio.Queue[Connection | None] = asyncio.Queue()
+        self.received: asyncio.Queue[NodeConnection | None] = asyncio.Queue()
         self.request_frame = b""
         self.task: asyncio.Task[bytes] | None = None
 
-    def connected(self, connection: Connection) -> None:
+    def connected(self, connection: NodeConnection) -> None:
         self.received.put_nowait(connection)
         if self.request_frame:
             self.task = asyncio.create_task(connection.request(wire.ATTACH, self.request_frame))
@@ -150,9 +150,9 @@ async def test_connection_to_a_silent_node_ends_at_its_deadline() -> None:
 
 
 async def test_going_right_after_welcome_causes_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
-    receive, frames = Connection.data_received, [encode_frame(wire.GOING, 0)]
+    receive, frames = NodeConnection.data_received, [encode_frame(wire.GOING, 0)]
     monkeypatch.setattr(
-        Connection, "data_received", lambda self, data: receive(self, data + b"".join(frames))
+        NodeConnection, "data_received", lambda self, data: receive(self, data + b"".join(frames))
     )
 
     async with scenario(2) as (_, listener, nodes):

@@ -10,7 +10,12 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, scripted
 from tests.virtual.world import stall
-from waypost._client.link.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
+from waypost._client.link.connection import (
+    UNDER_WAY_MAX,
+    ClientOrigin,
+    NodeConnection,
+    open_connection,
+)
 from waypost._net import host_names
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.native import provider_wire, wire
@@ -23,7 +28,7 @@ pytestmark = pytest.mark.virtual_time
 @asynccontextmanager
 async def scenario(
     prepare: Callable[[ScriptedNode], None] = lambda _: None,
-) -> AsyncIterator[tuple[ScriptedNode, Connection]]:
+) -> AsyncIterator[tuple[ScriptedNode, NodeConnection]]:
     async with scripted() as node:
         prepare(node)
         connection = await open_connection(node.address, 1.0, ClientOrigin())
@@ -170,7 +175,7 @@ async def test_requests_beyond_the_in_flight_limit_wait() -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def round_trip(connection: Connection) -> None:
+async def round_trip(connection: NodeConnection) -> None:
     """Wait until the node has read all frames. Unlike a request, this bypasses the queue."""
     await connection.start_request(wire.PING)
 
@@ -315,7 +320,7 @@ class ClockedConnection:
         self.silent_at: list[float] = []
         monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: self.now)
         self.transport = Mock(write=self._write, is_closing=lambda: False)
-        self.connection = connection = Connection(Address("node", 1), ClientOrigin())
+        self.connection = connection = NodeConnection(Address("node", 1), ClientOrigin())
         connection.connection_made(self.transport)
         connection.welcome = wire.Welcome(1, "n", "c", 1, wire.PING_MS, wire.DEADLINE_MS)
         connection.on_silent = lambda: self.silent_at.append(self.now)

@@ -6,7 +6,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._client.link.failover import BACKOFF, LIVED_MS, Failover, unreachable
+from waypost._client.link.failover import BACKOFF, LIVED_MS, NodeFailover, unreachable
 from waypost._protocol.access.addresses import ADDRESSES_MAX, Address
 
 A, B, C = (Address(name, 1) for name in "abc")
@@ -16,7 +16,7 @@ def almost_one() -> float:
     return 1 - 1e-9
 
 
-def failed_round(failover: Failover, count: int) -> list[int]:
+def failed_round(failover: NodeFailover, count: int) -> list[int]:
     """Fail ``count`` attempts, and return the delay before each of them."""
     waits = []
     for _ in range(count):
@@ -26,7 +26,7 @@ def failed_round(failover: Failover, count: int) -> list[int]:
     return waits
 
 
-def tried(failover: Failover) -> Iterator[Address]:
+def tried(failover: NodeFailover) -> Iterator[Address]:
     while True:
         attempt = failover.next()
         failover.failed(attempt.address, "connection refused")
@@ -34,7 +34,7 @@ def tried(failover: Failover) -> Iterator[Address]:
 
 
 def test_first_round_tries_every_address_without_delay() -> None:
-    failover = Failover([A, B, C], Random(1).random)
+    failover = NodeFailover([A, B, C], Random(1).random)
 
     addresses = tried(failover)
 
@@ -43,13 +43,13 @@ def test_first_round_tries_every_address_without_delay() -> None:
 
 
 def test_delay_doubles_after_the_first_round() -> None:
-    failover = Failover([A, B], almost_one)
+    failover = NodeFailover([A, B], almost_one)
 
     assert failed_round(failover, 6) == [0, 0, 49, 99, 199, 399]
 
 
 def test_connect_timeout_doubles_until_a_connection_lasts() -> None:
-    failover = Failover([A, B], almost_one)
+    failover = NodeFailover([A, B], almost_one)
 
     factors = []
     for _ in range(10):
@@ -63,7 +63,7 @@ def test_connect_timeout_doubles_until_a_connection_lasts() -> None:
 
 
 def test_delay_doubles_up_to_its_cap() -> None:
-    failover = Failover([A], almost_one)
+    failover = NodeFailover([A], almost_one)
 
     waits = failed_round(failover, 40)
 
@@ -72,7 +72,7 @@ def test_delay_doubles_up_to_its_cap() -> None:
 
 
 def test_short_lease_caps_the_reconnect_delay() -> None:
-    failover = Failover([A], almost_one)
+    failover = NodeFailover([A], almost_one)
     failover.hurry(300)
 
     waits = failed_round(failover, 40)
@@ -84,7 +84,7 @@ def test_short_lease_caps_the_reconnect_delay() -> None:
 @given(st.integers(0, 2**32), st.integers(1, 5), st.integers(1, 60))
 def test_delays_are_capped_and_addresses_take_turns(seed: int, count: int, failures: int) -> None:
     addresses = [Address(f"h{n}", 1) for n in range(count)]
-    failover = Failover(addresses, Random(seed).random)
+    failover = NodeFailover(addresses, Random(seed).random)
 
     seen = []
     for _ in range(failures):
@@ -100,13 +100,13 @@ def test_delays_are_capped_and_addresses_take_turns(seed: int, count: int, failu
 def test_clients_start_at_different_addresses() -> None:
     random = Random(7)
 
-    firsts = [Failover([A, B, C], random.random).next().address for _ in range(300)]
+    firsts = [NodeFailover([A, B, C], random.random).next().address for _ in range(300)]
 
     assert all(70 <= firsts.count(address) <= 130 for address in (A, B, C))
 
 
 def test_reconnect_after_a_lasting_connection_is_immediate() -> None:
-    failover = Failover([A, B], almost_one)
+    failover = NodeFailover([A, B], almost_one)
     failed_round(failover, 5)
     attempt = failover.next()
 
@@ -118,7 +118,7 @@ def test_reconnect_after_a_lasting_connection_is_immediate() -> None:
 
 
 def test_short_lived_connection_counts_as_a_failure() -> None:
-    failover = Failover([A], almost_one)
+    failover = NodeFailover([A], almost_one)
 
     for _ in range(3):
         failover.lost(A, "closed", LIVED_MS - 1)
@@ -127,7 +127,7 @@ def test_short_lived_connection_counts_as_a_failure() -> None:
 
 
 def test_failure_reason_is_recorded_per_address() -> None:
-    failover = Failover([A], almost_one)
+    failover = NodeFailover([A], almost_one)
 
     failover.failed(A, "connection refused")
 
@@ -135,7 +135,7 @@ def test_failure_reason_is_recorded_per_address() -> None:
 
 
 def test_moved_sets_the_current_address() -> None:
-    failover = Failover([A, B, C], almost_one)
+    failover = NodeFailover([A, B, C], almost_one)
     other = next(address for address in (A, B, C) if address != failover.next().address)
 
     failover.moved(other)
@@ -146,7 +146,7 @@ def test_moved_sets_the_current_address() -> None:
 
 
 def test_discovered_addresses_are_tried_along_with_configured_ones() -> None:
-    failover = Failover([A], almost_one)
+    failover = NodeFailover([A], almost_one)
 
     assert failover.learn([A, B, C]) == [B, C]
     assert failover.learn([A, B, C]) == []
@@ -160,7 +160,7 @@ def test_discovered_addresses_are_tried_along_with_configured_ones() -> None:
 
 @given(st.integers(0, 2**32))
 def test_node_that_is_no_longer_advertised_is_tried_last(seed: int) -> None:
-    failover = Failover([A], Random(seed).random)
+    failover = NodeFailover([A], Random(seed).random)
     failover.learn([A, B, C])
 
     failover.learn([A, C])
@@ -170,7 +170,7 @@ def test_node_that_is_no_longer_advertised_is_tried_last(seed: int) -> None:
 
 def test_discovery_keeps_the_current_address() -> None:
     random = Random(3)
-    failover = Failover([A, B], random.random)
+    failover = NodeFailover([A, B], random.random)
     current = failover.next().address
 
     failover.learn([Address(f"h{n}", 1) for n in range(20)])
@@ -182,7 +182,7 @@ def test_clients_of_one_address_fail_over_to_different_nodes() -> None:
     random = Random(7)
     nexts = []
     for _ in range(300):
-        failover = Failover([A], random.random)
+        failover = NodeFailover([A], random.random)
         failover.learn([A, B, C])
         failover.failed(A, "gone")
         nexts.append(failover.next().address)
@@ -194,7 +194,7 @@ def test_clients_of_one_address_fail_over_to_different_nodes() -> None:
 def test_address_list_is_bounded_and_keeps_the_newest_members(
     seed: int, received: list[set[int]]
 ) -> None:
-    failover = Failover([A, B], Random(seed).random)
+    failover = NodeFailover([A, B], Random(seed).random)
 
     for numbers in received:
         current = failover.next().address
@@ -215,7 +215,7 @@ def test_unreachable_error_states_each_cause_once() -> None:
 
 
 def test_slow_handshake_selects_the_longest_timeout() -> None:
-    failover = Failover([Address(host, 1) for host in "abc"], lambda: 0.0)
+    failover = NodeFailover([Address(host, 1) for host in "abc"], lambda: 0.0)
 
     failover.failed(failover.next().address, "no handshake response", is_busy=True)
     failover.failed(failover.next().address, "connection refused")
@@ -226,7 +226,7 @@ def test_slow_handshake_selects_the_longest_timeout() -> None:
 
 def test_refused_logins_back_off_further_than_failed_connections() -> None:
     address = Address("127.0.0.1", 1)
-    failover = Failover([address], lambda: 0.0)
+    failover = NodeFailover([address], lambda: 0.0)
 
     for _ in range(10):
         failover.failed(address, "expired", is_refused=True)

@@ -3,11 +3,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._client.link.request_sender import TOKENS_MAX, RetryBudget
+from waypost._client.link.request_sender import TOKENS_MAX, RequestRetryBudget
 
 
 def test_retries_add_about_a_fifth_to_the_load() -> None:
-    budget = RetryBudget(0)
+    budget = RequestRetryBudget(0)
     sent = retried = 0
 
     for ms in range(0, 10_000, 1):  # One request fails every millisecond.
@@ -19,7 +19,7 @@ def test_retries_add_about_a_fifth_to_the_load() -> None:
 
 
 def test_infrequent_requests_can_always_retry() -> None:
-    budget = RetryBudget(0)
+    budget = RequestRetryBudget(0)
 
     for ms in range(0, 100_000, 1000):
         budget.earn(ms)
@@ -29,7 +29,7 @@ def test_infrequent_requests_can_always_retry() -> None:
 
 
 def test_empty_budget_refills_over_time() -> None:
-    budget = RetryBudget(0)
+    budget = RequestRetryBudget(0)
     while budget.spend(0):
         pass
 
@@ -38,7 +38,7 @@ def test_empty_budget_refills_over_time() -> None:
 
 
 def test_stopped_or_reversed_clock_earns_no_tokens() -> None:
-    budget = RetryBudget(10_000)
+    budget = RequestRetryBudget(10_000)
     while budget.spend(10_000):
         pass
 
@@ -48,7 +48,7 @@ def test_stopped_or_reversed_clock_earns_no_tokens() -> None:
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 2000))))
 def test_budget_is_never_overdrawn(steps: list[tuple[bool, int]]) -> None:
-    budget = RetryBudget(0)
+    budget = RequestRetryBudget(0)
     now = spent = earned = 0
 
     for is_request, passed in steps:

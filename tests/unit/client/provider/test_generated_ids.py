@@ -11,7 +11,7 @@ import waypost
 from tests.support.nodes import LocalServer, running_server
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.provider import own_host
 from waypost._client.provider.own_host import default_id
 from waypost._client.registry import Registry, core_of
@@ -184,9 +184,9 @@ async def test_only_a_lost_default_host_is_replaced(
         return not is_lost
 
     monkeypatch.setattr(own_host, "may_be_local", may_be_local)
-    monkeypatch.setattr(Connection, "local_host", "192.0.2.1")
+    monkeypatch.setattr(NodeConnection, "local_host", "192.0.2.1")
     before = (await old.register("orders", host=host, port=80)).instance
-    monkeypatch.setattr(Connection, "local_host", "192.0.2.2")
+    monkeypatch.setattr(NodeConnection, "local_host", "192.0.2.2")
     channel = core_of(old).session.channel
     connection = channel.connection
     assert connection is not None

@@ -12,7 +12,7 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from waypost._client.link.connection import Connection
+from waypost._client.link.connection import NodeConnection
 from waypost._client.provider import own_host
 from waypost._server.app import _public_host
 
@@ -36,7 +36,7 @@ async def test_provider_on_node_host_registers_a_bound_address(
 async def test_loopback_address_in_a_remote_registry_is_reported(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Connection, "local_host", "192.0.2.1")
+    monkeypatch.setattr(NodeConnection, "local_host", "192.0.2.1")
     async with (
         running_server() as node,
         waypost.connect(node.native_address, cache_dir=None) as client,
@@ -125,7 +125,7 @@ def test_public_host_name_works_with_one_loopback_address(
 async def test_address_behind_nat_is_reported(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Connection, "local_host", "127.0.0.5")  # The node sees 127.0.0.1.
+    monkeypatch.setattr(NodeConnection, "local_host", "127.0.0.5")  # The node sees 127.0.0.1.
     async with (
         running_server() as node,
         waypost.connect(node.native_address, cache_dir=None) as client,

@@ -44,7 +44,7 @@ _Key = tuple[str, str, str, str, bytes]
 """The identity, address, protocol, insecure reason and token hash of a polling client."""
 
 
-class Connection(Protocol):
+class ClientDescription(Protocol):
     """The attributes of ``ClientInfo`` that describe a client."""
 
     address: str
@@ -71,7 +71,9 @@ class SeenClient(NamedTuple):
 class SeenClients:
     """The clients of one node."""
 
-    def __init__(self, node: Node, present: Iterable[Connection], clock: Callable[[], int]) -> None:
+    def __init__(
+        self, node: Node, present: Iterable[ClientDescription], clock: Callable[[], int]
+    ) -> None:
         """``present`` is a live collection of the open connections."""
         self._node, self._present, self.clock = node, present, clock
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
@@ -89,7 +91,7 @@ class SeenClients:
         """Return the record for all HTTP requests of an identity, which also share a view."""
         return self._http_needs.get(identity) or self._http_needs.setdefault(identity, Needs())
 
-    def remember(self, client: Connection) -> None:
+    def remember(self, client: ClientDescription) -> None:
         """Record a request of a client that may disconnect until its next one."""
         principal, recent = client.principal, self._recent
         token_hash = b"" if principal is None else principal.sha256
@@ -108,7 +110,7 @@ class SeenClients:
         if principal is not None:
             principal.last_request = last
 
-    def note_departure(self, client: Connection) -> None:
+    def note_departure(self, client: ClientDescription) -> None:
         """Keep a native client's lookups, because its next connection starts without a record."""
         if (principal := client.principal) is None:
             return

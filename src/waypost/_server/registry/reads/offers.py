@@ -1,4 +1,4 @@
-"""Apply ``_protocol.routing.offers`` to a service's rows in steps, because a service can be large."""
+"""Apply ``_protocol.routing.offers`` to a service's rows in steps, because it can be large."""
 
 import math
 from collections.abc import Iterable, Sequence

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._client.link.connection import ClientOrigin, Connection, open_connection
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._connection_files import ADDRESS_VARIABLE
 from waypost._protocol.access.addresses import ADDRESS_DEFAULT, parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
@@ -65,7 +65,7 @@ class WaypostBackend(Backend):
         self.is_named = "name" in location.options
         self._given = location
         self._members: tuple[str, ...] = ()
-        self._connection: Connection
+        self._connection: NodeConnection
         self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
         self._snapshot: list[Record] = []
         self._rules: dict[ServiceName, RoutingRule] = {}
