@@ -4,7 +4,7 @@ Each method runs its asyncio counterpart on the client thread and waits for the 
 client is thread-safe. Picks read shared memory directly and do not involve the client thread.
 
 A forked child opens its own thread, connection and session on first use, and drops the inherited
-connection (``Connection.drop_in_child``). Registrations still belong to the parent, so exiting
+connection (``NodeConnection.drop_in_child``). Registrations still belong to the parent, so exiting
 their ``with`` block in the child has no effect.
 """
 

@@ -30,7 +30,7 @@ class UnreadableJwt(Unauthenticated):
 
 
 class LoginConnection(Protocol):
-    """The subset of the ``Connection`` interface that ``Login`` needs."""
+    """The subset of the ``NodeConnection`` interface that ``Login`` needs."""
 
     closed: asyncio.Future[str]
 
