@@ -43,7 +43,7 @@ _QUERIES = """
     /v1/catalog/nodes?filter=Node!=big /v1/catalog/node/big /v1/health/node/big
     /v1/agent/services?node=big /v1/agent/checks?node=big /v1/kv/?recurse /v1/kv/many/?keys
     /nacos/v1/ns/instance/list?serviceName=ten /nacos/v1/ns/service/list?pageNo=1&pageSize=10
-    /prometheus/sd?tag=none /v0.1/servers
+    /prometheus/sd?tag=none
 """
 
 

@@ -55,7 +55,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # The README and the console
     "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged[linux]",),
     "system/console/test_login.py": ("test_viewer_sees_every_view_behind_a_proxy",),
-    # The second demo runs real clients of DNS, Consul, Eureka, Nacos, xDS and MCP.
+    # The second demo runs real clients of DNS, Consul, Eureka, Nacos and xDS.
     "system/cli/test_demo.py": (
         "test_demo_passes_and_cleans_up[default]",
         "test_demo_passes_and_cleans_up[apis]",

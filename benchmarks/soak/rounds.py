@@ -77,9 +77,6 @@ class Rounds:
         self._request("GET", path)
         self._request("GET", f"{path}?tag={name}")
         self._request("GET", f"/prometheus/sd?service=rest-{name}")
-        agent = instance | {"meta": {"mcp": "/mcp"}, "checks": []}
-        self._request("PUT", f"/api/v1/services/agent-{name}/instances/{name}", agent)
-        self._request("GET", "/v0.1/servers?limit=5")
 
     def _consul(self, name: str) -> None:
         checks = [{"TTL": "30s"}, {"TCP": f"{_HOST}:9", "Interval": "10s"}]

@@ -1,8 +1,8 @@
 """The demo provider, which registers itself and responds to every call with its name.
 
-    python -m examples.apis.provider PROTOCOL API ADDRESS SERVICE NAME TTL
+    python -m examples.apis.provider API ADDRESS SERVICE NAME TTL
 
-The provider serves gRPC or MCP and prints one JSON line after registering. It exits when its
+The provider serves gRPC and prints one JSON line after registering. It exits when its
 standard input closes, so it never outlives the demo. Writing ``critical`` or ``passing`` to its
 standard input changes the health that it reports.
 """
@@ -10,7 +10,6 @@ standard input changes the health that it reports.
 import asyncio
 import importlib
 import signal
-import socket
 import sys
 import threading
 import time
@@ -29,11 +28,6 @@ REPORT_EVERY_S: Final = 1.0
 
 The interval is much shorter than the TTL that the demo uses.
 """
-SERVER: Final = {
-    "name": "com.example/tools",
-    "description": "Returns the replica name",
-    "version": "1.0.0",
-}
 Report = Callable[[str], None]
 """A function that reports the provider's health to the registry."""
 
@@ -58,35 +52,14 @@ def serve_grpc(name: bytes) -> int:
     return port
 
 
-def serve_mcp(name: bytes) -> int:
-    """Start an MCP server in the background with the official SDK and return its port."""
-    library: Any = importlib.import_module("mcp.server")
-    uvicorn: Any = importlib.import_module("uvicorn")
-
-    def who() -> str:
-        return name.decode()
-
-    tools = library.MCPServer("demo", log_level="ERROR")
-    tools.add_tool(who)
-    app = tools.streamable_http_app(stateless_http=True)
-    # Avoid uvloop, which can crash the process if it still runs at exit (CPython gh-124619).
-    config = uvicorn.Config(app, loop="asyncio", log_level="error")
-    listener = socket.create_server((HOST, 0))
-    threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
-    port: int = listener.getsockname()[1]
-    return port
-
-
 @contextmanager
 def native(
-    address: str, service: str, name: str, port: int, ttl_s: int, **more: Any
+    address: str, service: str, name: str, port: int, ttl_s: int
 ) -> Generator[Report, None, None]:
     """Register the provider with Waypost's own client library."""
     with (
         waypost.connect(address, cache_dir=None) as registry,
-        registry.register(
-            service, id=name, host=HOST, port=port, ttl=ttl_s, **more
-        ) as registration,
+        registry.register(service, id=name, host=HOST, port=port, ttl=ttl_s) as registration,
     ):
         yield registration.set_health  # type: ignore[misc]
 
@@ -140,20 +113,18 @@ def eureka(
     yield lambda _: None
 
 
-SERVE: Final = {"grpc": serve_grpc, "mcp": serve_mcp}
 REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
     each.__name__: each for each in (native, consul, eureka)
 }
 
 
-def main(protocol: str, api: str, address: str, service: str, name: str, ttl_s: str) -> None:
+def main(api: str, address: str, service: str, name: str, ttl_s: str) -> None:
     """Start the provider's server, register it, and run until standard input closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     send = own_stdout()
-    port = SERVE[protocol](name.encode())
+    port = serve_grpc(name.encode())
     began = time.monotonic()
-    more: dict[str, object] = {"mcp": SERVER} if protocol == "mcp" else {}
-    with REGISTER[api](address, service, name, port, int(ttl_s), **more) as report:
+    with REGISTER[api](address, service, name, port, int(ttl_s)) as report:
         send({"event": "registered", "id": name, "port": port, "began": began})
         for line in sys.stdin:
             report(line.strip())

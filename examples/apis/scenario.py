@@ -24,7 +24,6 @@ from rich.table import Table
 from rich.text import Text
 
 from examples.apis.clients import WHO
-from examples.apis.mcp_scenario import run_mcp_scenario
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen, ms_since
 from waypost._net.host_port import split_host_port
@@ -63,7 +62,6 @@ Next steps:
   waypost run orders -- python3 -m http.server 8000
   dig @127.0.0.1 -p 8600 SRV orders.service.waypost                     DNS
   curl 'http://127.0.0.1:8500/v1/health/service/orders?passing'         Consul
-  curl http://127.0.0.1:8500/v0.1/servers                               MCP registry
   curl http://127.0.0.1:8500/eureka/apps/ORDERS                         Eureka
   curl '127.0.0.1:8500/nacos/v1/ns/instance/list?serviceName=orders'    Nacos
   curl 'http://127.0.0.1:8500/prometheus/sd?service=orders'             Prometheus
@@ -255,8 +253,6 @@ class _ApisScenario:
             self._bring_back,
             "Restored providers",
         )
-        addresses = self._addresses["native"], self._addresses["http"]
-        await run_mcp_scenario(self._screen, self._processes, *addresses)
 
     # Helpers for running a step
 
@@ -332,7 +328,6 @@ class _ApisScenario:
         provider = await self._processes.start_program(
             name,
             "examples.apis.provider",
-            "grpc",
             api,
             self._addresses[api],
             SERVICE,

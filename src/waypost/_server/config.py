@@ -21,14 +21,7 @@ XDS_TLS_PORT: Final = 8503
 
 This port and the three default ports above match Consul's, so existing firewall rules keep working.
 """
-OPTIONAL_APIS: Final[tuple[str, ...]] = (
-    "consul",
-    "dns",
-    "eureka",
-    "mcp-a2a",
-    "nacos",
-    "prometheus",
-)
+OPTIONAL_APIS: Final[tuple[str, ...]] = ("consul", "dns", "eureka", "nacos", "prometheus")
 """The APIs that ``ServerConfig.without`` can disable."""
 
 

@@ -40,11 +40,10 @@ _L = TypeVar("_L", bound="Listener")
 log = logging.getLogger("waypost.server")
 
 _FIRST_SEGMENTS: Final = {
-    "mcp-a2a": ("v0", "v0.1", "mcp", "a2a"),
-    "consul": ("v1",),
-    "eureka": ("eureka",),
-    "nacos": ("nacos",),
-    "prometheus": ("prometheus",),
+    "consul": "v1",
+    "eureka": "eureka",
+    "nacos": "nacos",
+    "prometheus": "prometheus",
 }
 """The paths that respond with 501 while their API is disabled."""
 _HTTP_MODULES: Final = (
@@ -53,7 +52,6 @@ _HTTP_MODULES: Final = (
     "consul.app",
     "eureka.app",
     "prometheus.app",
-    "mcp_a2a.mount",
     "nacos.app",
     "nacos.server",
 )
@@ -331,7 +329,7 @@ def import_apis(config: ServerConfig) -> None:
     if config.http_port is not None:
         modules += _HTTP_MODULES
     for module in modules:
-        if _is_enabled(config, module.partition(".")[0].replace("_", "-")):
+        if _is_enabled(config, module.partition(".")[0]):
             importlib.import_module(f"waypost._server.api.{module}")
 
 
@@ -351,14 +349,10 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
 
     config, registry = context.config, context.registry
     apis: dict[str, AnyApi] = {}
-    for name, segments in _FIRST_SEGMENTS.items():
+    for name, segment in _FIRST_SEGMENTS.items():
         install = "Install waypost[nacos], and start" if name == "nacos" else "Start"
         message = f"The {name} API is disabled. {install} the node without '--without {name}'."
-        apis |= dict.fromkeys(segments, DisabledApi(registry.unfiltered, message))
-    if _is_enabled(config, "mcp-a2a"):
-        from waypost._server.api.mcp_a2a.mount import directory_apis
-
-        apis |= directory_apis(registry.unfiltered)
+        apis[segment] = DisabledApi(registry.unfiltered, message)
     if _is_enabled(config, "consul"):
         from waypost._server.api.consul.app import ConsulApi
 

@@ -27,9 +27,7 @@ def test_every_client_has_a_test_for_each_column() -> None:
         assert "::test_" in loss or loss.strip().startswith("the same"), client
 
 
-@pytest.mark.parametrize(
-    "api", ["consul", "dns", "eureka", "mcp-a2a", "nacos", "prometheus", "xds"]
-)
+@pytest.mark.parametrize("api", ["consul", "dns", "eureka", "nacos", "prometheus", "xds"])
 def test_api_has_one_compatibility_table(api: str) -> None:
     _, section = (APIS / f"{api}.md").read_text().split("\n## Compatibility\n")
     rows = [line.split("|") for line in section.split("\n## ")[0].splitlines() if line[:1] == "|"]
@@ -38,9 +36,9 @@ def test_api_has_one_compatibility_table(api: str) -> None:
     assert {row[2].strip() for row in rows[2:]} == {"Supported", "Different", "Refused"}
 
 
-@pytest.mark.parametrize("api", ["eureka", "mcp-a2a", "xds"])
+@pytest.mark.parametrize("api", ["eureka", "xds"])
 def test_page_names_the_installed_client_versions(api: str) -> None:
-    tests = "".join(p.read_text() for p in ROOT.glob(f"tests/**/{api.replace('-', '_')}/*.py"))
+    tests = "".join(p.read_text() for p in ROOT.glob(f"tests/**/{api}/*.py"))
     pinned = re.findall(r'"[@\w/-]+(?:==|@)([\d.]+)"', tests)
     page = (APIS / f"{api}.md").read_text()
 

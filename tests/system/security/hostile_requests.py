@@ -76,14 +76,11 @@ class Case(msgspec.Struct, frozen=True):
 
 
 PATH_VALUES = {
-    **dict.fromkeys(("service", "app", "agent"), "odd"),
-    "identifier": "urn:air:example.com:odd",
+    **dict.fromkeys(("service", "app"), "odd"),
     **dict.fromkeys(("id", "instance", "rest"), ID),
     "check": CHECK,
     "address": "orders",
     "file": "..%2F..%2Fkeys",
-    "name": "com.example%2Fodd",
-    "version": "9" * 200,
 }
 
 
@@ -337,30 +334,11 @@ _NACOS = {
     ),
 }
 
-_VERSION = "servers/{name}/versions/{version}"
-_MCP_A2A = {
-    **_cases(
-        *(
-            f"{method} /{api}/{path}"
-            for api in ("v0", "v0.1")
-            for method, path in (
-                *(("GET", each) for each in ("servers", "servers/{name}")),
-                *(("GET", each) for each in ("servers/{name}/versions", _VERSION)),
-                *(("PUT", _VERSION), ("DELETE", _VERSION), ("POST", "publish")),
-            )
-        ),
-        *(f"GET /mcp/{{name}}/{path}server-card" for path in ("", "versions/{version}/")),
-        "GET /a2a/{agent}/.well-known/agent-card.json",
-        of=_queries("include_deleted=true&search=" + "a" * 4_000),
-    ),
-}
-
 HTTP: dict[str, list[Case]] = {
     **_REST,
     **_CONSUL,
     **_EUREKA,
     **_NACOS,
-    **_MCP_A2A,
     "GET /prometheus/sd": _queries("", _MANY_TAGS, "service=orders&" * 200),
 }
 

@@ -300,7 +300,6 @@ class Victim(Client):
             "prometheus": [
                 g for g in await self.get("/prometheus/sd") if "127.1" in g["targets"][0]
             ],
-            "mcp": await self.get("/v0.1/servers"),
             "dns": [str(each) for each in (await dns.query("orders.service.waypost", "SRV")).rr],
             "dns node": [str(each) for each in (await dns.query(f"{NODE}.node.waypost")).rr],
             "xds": await self._resources(),

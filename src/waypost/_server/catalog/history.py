@@ -17,7 +17,7 @@ Invariants:
 import struct
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache
 from itertools import accumulate, takewhile
 from operator import attrgetter
@@ -215,31 +215,6 @@ class History:
         latest = self.latest.copy() if not service or service in self._latest_services else []
         entries = _entries(self.blocks_after(after, service), latest)
         return (entry for entry in entries if entry.revision > after)
-
-    def containing(
-        self, parts: Collection[bytes], after: Revision
-    ) -> Iterator[tuple[int, Change] | None]:
-        """Yield ``(wall_ms, change)`` for each change whose encoded record matches a search.
-
-        ``parts`` contains the byte strings to search for. None is yielded after each block, so that
-        the caller can pause even if nothing matches.
-        """
-
-        def has_part(packed: bytes) -> bool:
-            return any(part in packed for part in parts)
-
-        def found_in(entries: list[EntryChanges]) -> Iterator[tuple[int, Change]]:
-            for entry in entries:
-                for _, kind, _, row in entry.changes if entry.revision > after else ():
-                    if has_part(row):
-                        yield entry.wall_ms, Change(entry.revision, kind, unpack(row), entry.at_ms)
-
-        latest = self.latest.copy()
-        for block in self.blocks_after(after):
-            if has_part(packed := zstandard.decompress(block.entries)):
-                yield from found_in(_decode_entries(packed))
-            yield None
-        yield from found_in(latest)
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
         """Return an iterator over the changes at or after a cluster time.

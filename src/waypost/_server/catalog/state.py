@@ -6,7 +6,6 @@ from itertools import filterfalse
 import msgspec
 
 from waypost._protocol.access.credentials import AuthMode
-from waypost._protocol.access.identities import may_register
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.native.commands import ActFor, Command, Outcome, Suspect
@@ -267,13 +266,6 @@ class Catalog:
         """Return the TTL of the session that keeps an instance alive, or 0 if there is none."""
         session = self.sessions.find(record.session) if record.session else None
         return 0 if session is None else session.ttl_ms
-
-    def owner_may_register(self, record: Record, name: ServiceName) -> bool:
-        """Return True unless an instance belongs to an identity that may not register ``name``."""
-        owner = self.identities.by_name.get(self.owners.owner_of(key_of(record)))
-        if owner is None or self.mode == "open":
-            return True
-        return owner.grants.admin or may_register(owner.grants, name)
 
     def service_revision(self, name: ServiceName) -> Revision | None:
         """Return the revision of a service's latest change, or None if it has no instances."""

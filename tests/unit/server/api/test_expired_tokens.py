@@ -75,7 +75,6 @@ async def test_every_api_reports_an_expired_token(node: LocalServer) -> None:
             ("/api/v1/services", 401),
             ("/prometheus/sd", 401),
             ("/eureka/apps", 401),
-            ("/v0/servers", 401),
             ("/metrics", 401),
             ("/v1/catalog/services", 403),
         )

@@ -10,7 +10,6 @@ import pytest
 
 from tests.support import agents
 from tests.support.dns_client import DnsClient
-from tests.support.mcp_replicas import Scenario, scenario  # noqa: F401
 from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import bearer, connected
@@ -154,15 +153,6 @@ async def test_no_api_gives_a_lane_to_an_ordinary_consumer(server: LocalServer) 
         assert await showing() == set()
         await provide(server, "web")
         assert await showing() == set(readers)
-
-
-async def test_lane_is_not_listed_as_an_mcp_server(scenario: Scenario) -> None:  # noqa: F811
-    await scenario.server.registry.write([ENABLE])
-    await scenario.add("clock~fix", name="com.example/clock")
-
-    assert "clock" not in (await scenario.request("/v0.1/servers?include_deleted=true")).text
-    ordinary = await scenario.add("clock")
-    assert await scenario.urls() == [f"{ordinary.origin}/mcp"]
 
 
 async def test_lookup_of_a_lane_falls_back_only_without_an_instance(server: LocalServer) -> None:

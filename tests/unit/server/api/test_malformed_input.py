@@ -131,7 +131,6 @@ REQUESTS: list[tuple[str, dict[str, Any], Any]] = [
     ("PUT /nacos/v1/ns/instance/beat", HOST | {"beat": '{"ip":"127.0.0.1","port":1}'}, None),
     ("GET /nacos/v1/ns/instance/list", HOST | {"clusters": "c", "healthyOnly": "true"}, None),
     ("GET /nacos/v3/admin/ns/service/list", {"pageNo": 1, "pageSize": 5}, None),
-    ("GET /v0.1/servers", {"limit": 1, "cursor": "", "updated_since": "2026-01-01T00:00Z"}, None),
 ]
 HEADERS = (
     *("accept", "accept-encoding", "authorization", "cache-control", "content-encoding"),

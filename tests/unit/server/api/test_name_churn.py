@@ -12,7 +12,6 @@ from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
 from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.api.dns import replies
-from waypost._server.api.mcp_a2a import directory
 from waypost._server.api.nacos import catalog_view as nacos_view
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys
@@ -54,7 +53,6 @@ def short_retention(monkeypatch: pytest.MonkeyPatch) -> None:
         (observers, "_SPARE_NAMES", 0),
         (replies, "CACHE_S", 0),
         (shared, "RETAINED_S", 0),
-        (directory, "DELETED_MAX", 1),
         (nacos_view, "SWEEP_MS", 0),
     ]:
         monkeypatch.setattr(module, name, value)
@@ -87,7 +85,6 @@ READS = (
     "/eureka/vips/{}",
     "/nacos/v1/ns/instance/list?serviceName={}",
     "/prometheus/sd?service={}",
-    "/v0.1/servers",
 )
 
 
@@ -97,7 +94,7 @@ async def test_removal_frees_the_caches_without_another_request() -> None:
     async with running_server(clock=clock, dns_port=0, xds_port=0) as server:
 
         async def read_and_remove(names: list[str]) -> None:
-            instances = (Instance(n, "1", "127.0.0.1", 9, meta={"mcp": "/mcp"}) for n in names)
+            instances = (Instance(n, "1", "127.0.0.1", 9) for n in names)
             await server.registry.write(list(map(Register, instances)))
             with closing(rounds.Rounds(server.addresses)) as load:
                 for name in names:

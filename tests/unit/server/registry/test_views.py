@@ -18,7 +18,7 @@ from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.wire import Resolve
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.app import build_features
-from waypost._server.catalog.rows import Records, pack
+from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.features.container import Features
@@ -97,7 +97,6 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),
     "catalog.declared": lambda v: v.catalog.declared(RECORD),
     "catalog.ttl_ms_of": lambda v: v.catalog.ttl_ms_of(RECORD),
-    "catalog.owner_may_register": lambda v: v.catalog.owner_may_register(RECORD, SECRET),
     "checks.own": lambda v: v.catalog.checks.own((SECRET, "i")),
     "keys.find": lambda v: v.catalog.keys.find(f"/{SECRET}"),
 }
@@ -122,14 +121,12 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "nodes.each_on": lambda v: v.catalog.nodes.each_on(SECRET),
     "nodes.with_id": lambda v: v.catalog.nodes.with_id(SECRET, "i"),
     "checks.nodes": lambda v: v.catalog.checks.nodes,
-    "checks.instances": lambda v: v.catalog.checks.instances,
     "checks.revision_of": lambda v: v.catalog.checks.revision_of(SECRET) and SECRET,
     "checks.of_node": lambda v: [state.output for state in v.catalog.checks.of_node(SECRET)],
     "keys.under": lambda v: v.catalog.keys.under(""),
     "keys.chunks_under": lambda v: [p for chunk in v.catalog.keys.chunks_under("") for p in chunk],
     "lock_sessions.all": lambda v: v.catalog.lock_sessions.all(),
     "history.at_or_after": lambda v: v.catalog.history.at_or_after(v.catalog.now_ms),
-    "history.containing": lambda v: v.catalog.history.containing([pack(SECRET)], 0),
 }
 """Members whose result omits hidden entries."""
 
@@ -154,8 +151,8 @@ SAME_FOR_ALL = {
     *("name", "leader", "source", "revision", "age_ms", "servers", "site_names", "admit"),
     *("barrier", "require_fresh", "make_fresh", "has_reached", "key_waits"),
     *("end_watch", "confirm_watch", "resume_watch"),
-    *("catalog.now_ms", "catalog.mode", "catalog.spans_sites", "services.instance_count"),
-    *("keys.revision_under", "keys.has_changed_under", "keys.nearest", "history.floor"),
+    *("catalog.now_ms", "catalog.spans_sites", "services.instance_count"),
+    *("keys.revision_under", "keys.has_changed_under", "keys.nearest"),
     *("nodes.rank", "restore", "catalog.rules_revision"),
     *(f"{table}.revision" for table in TABLES if table != "services"),
 }

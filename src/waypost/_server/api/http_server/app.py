@@ -100,13 +100,6 @@ class HttpApi(ABC, Generic[_Route]):
 
     name = "http"
     """The protocol name that is recorded in the change history."""
-    preflight: BufferedResponse | None = None
-    """The response to CORS preflight requests, or None if cross-origin requests are not allowed.
-
-    The response is sent without authentication, because browsers do not include a token in
-    preflight requests. Setting this attribute also disables the origin check, so every route of the
-    API must be read-only.
-    """
     has_login = False
     """True if the protocol has its own login mechanism. See ``token_hashes_of``."""
 
@@ -152,7 +145,7 @@ class HttpApi(ABC, Generic[_Route]):
         route = resource.methods.get(request.method)
         if route is None:
             return self.other_method(request.method, resource.methods)
-        if request.method not in _SAFE_METHODS and self.preflight is None:
+        if request.method not in _SAFE_METHODS:
             check_origin(request.headers)
         return self.call(route, request, parameters)
 

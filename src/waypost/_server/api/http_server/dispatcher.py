@@ -117,9 +117,6 @@ class ApiDispatcher:
     async def serve(self, request: Request) -> None:
         """Authenticate a request, pass it to its API, and send the response."""
         api = self._api_for(request)
-        if api.preflight is not None and request.method == "OPTIONS":
-            request.respond(api.preflight)
-            return
         if self._proxies.networks:
             self._unwrap(request)
         info = request.client.info

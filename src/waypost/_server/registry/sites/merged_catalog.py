@@ -3,10 +3,9 @@
 The revisions of this view are used only to invalidate caches, and cannot be compared between nodes.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 
-from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.routing.rules import RoutingRule
@@ -98,10 +97,6 @@ class MergedCatalog:
         return self._here().now_ms
 
     @property
-    def mode(self) -> AuthMode:
-        return self._here().mode
-
-    @property
     def services(self) -> ServiceCounts:
         return self._here().services
 
@@ -137,9 +132,6 @@ class MergedCatalog:
     def ttl_ms_of(self, record: Record) -> int:
         return self._here().ttl_ms_of(record)
 
-    def owner_may_register(self, record: Record, name: ServiceName) -> bool:
-        return self._here().owner_may_register(record, name)
-
     def check_on(
         self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
     ) -> CheckState | None:
@@ -162,15 +154,6 @@ class _MergedHistory:
     @property
     def revision(self) -> Revision:
         return self._here().history.revision
-
-    @property
-    def floor(self) -> Revision:
-        return self._here().history.floor
-
-    def containing(
-        self, parts: Collection[bytes], after: Revision
-    ) -> Iterator[tuple[int, Change] | None]:
-        return self._here().history.containing(parts, after)
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
         here = self._here().history.at_or_after(at_ms)

@@ -8,12 +8,11 @@ These classes inherit nothing from the catalog, so they expose only the members 
 Revisions are those of the whole catalog. They show that something changed, but not which entry.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 
 from msgspec import structs
 
-from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.access.identities import Identity
 from waypost._protocol.access.key_names import quoted_key
 from waypost._protocol.calls.call_settings import CallSettings
@@ -86,10 +85,6 @@ class FilteredCatalog:
     @property
     def now_ms(self) -> int:
         return self._whole.now_ms
-
-    @property
-    def mode(self) -> AuthMode:
-        return self._whole.mode
 
     @property
     def services(self) -> "_FilteredServices":
@@ -236,10 +231,6 @@ class FilteredCatalog:
         self.require(record.instance.service)
         return self._whole.ttl_ms_of(record)
 
-    def owner_may_register(self, record: Record, name: ServiceName) -> bool:
-        self.require(record.instance.service)
-        return self._whole.owner_may_register(record, name)
-
     def check_on(
         self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
     ) -> CheckState | None:
@@ -333,10 +324,6 @@ class _FilteredChecks:
     def of_node(self, node: NodeName) -> States:
         return self.shown(self._whole.of_node(node))
 
-    @property
-    def instances(self) -> list[InstanceKey]:
-        return [key for key in self._whole.instances if self._catalog.allows(key[0])]
-
     def revision_of(self, service: ServiceName) -> Revision:
         return self._whole.revision_of(service) if self._catalog.allows(service) else 0
 
@@ -415,13 +402,7 @@ class _FilteredHistory:
     def __init__(self, whole: HistoryReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
         self._catalog = catalog
-        self.revision, self.floor = whole.revision, whole.floor
-
-    def containing(
-        self, parts: Collection[bytes], after: Revision
-    ) -> Iterator[tuple[int, Change] | None]:
-        changes, shows = self._whole.containing(parts, after), self._catalog.allows
-        return (each for each in changes if not each or shows(each[1].record.instance.service))
+        self.revision = whole.revision
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
         found, shows = self._whole.at_or_after(at_ms), self._catalog.allows

@@ -56,7 +56,7 @@ async def test_cookie_is_valid_only_for_console_requests(server: LocalServer) ->
 
     for path in (
         *("/api/v1/snapshot", "/api/v1/watch", "/metrics", "/prometheus/sd", "/eureka/apps"),
-        *("/v1/catalog/nodes", "/nacos/v1/ns/service/list", "/v0/servers"),
+        *("/v1/catalog/nodes", "/nacos/v1/ns/service/list"),
     ):
         assert (await server.client.get(path, headers=session)).status_code in (401, 403), path
     for path in (f"{INSTANCE_PATH}/renew", f"{INSTANCE_PATH}/health", "/api/v1/batch"):

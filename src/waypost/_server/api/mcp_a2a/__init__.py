@@ -1,1 +1,0 @@
-"""Discovery APIs that list the running MCP servers and A2A agents."""

@@ -1,1 +1,0 @@
-from tests.support.mcp_replicas import scenario  # noqa: F401
